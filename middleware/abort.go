@@ -5,8 +5,8 @@ import (
 	"net/http"
 	"strconv"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/respwriter"
-	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // partial reports whether a response has started and its body may be incomplete.
@@ -58,14 +58,16 @@ func (g *Guard) abortUnsent(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-var errUnreachable = errors.New("middleware: outer middleware hides the client's connection, so a partial " +
-	"response can look complete and a stalled client can keep its key: add an Unwrap method to that " +
-	"middleware's ResponseWriter, or move the middleware inside the guard")
+var connectionHidden = degrade.Problem{
+	Feature: degrade.Guard, Cause: "connection_hidden",
+	Message: "outer middleware hides the client's connection, so a partial " +
+		"response can look complete and a stalled client can keep its key: add an Unwrap method to that " +
+		"middleware's ResponseWriter, or move the middleware inside the guard",
+}
 
-// warnUnreachable reports errUnreachable once per Guard.
+// warnUnreachable reports connectionHidden, unless r has no connection, as in a unit test.
 func (g *Guard) warnUnreachable(r *http.Request) {
-	hasConnection := r.Context().Value(http.ServerContextKey) != nil
-	if hasConnection && !g.warnedUnreachable.Swap(true) {
-		g.observer(r.Context(), lock.Degraded{Err: errUnreachable})
+	if r.Context().Value(http.ServerContextKey) != nil {
+		g.problems.Report(r.Context(), connectionHidden, nil)
 	}
 }

@@ -6,8 +6,8 @@ import (
 	"io"
 	"net/http"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/reqbody"
-	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // installBody puts req.body into req.r for a function that may read and replace it.
@@ -33,8 +33,11 @@ func (req *request) view(ctx context.Context) *http.Request {
 	return r
 }
 
-var errBodyConsumed = errors.New("middleware: outer middleware has read the request body, so the guard cannot compare requests: " +
-	"put the guard before that middleware, or make that middleware restore r.Body and r.ContentLength")
+var bodyConsumed = degrade.Problem{
+	Feature: degrade.Guard, Cause: "body_consumed",
+	Message: "outer middleware has read the request body, so the guard cannot compare requests: " +
+		"put the guard before that middleware, or make that middleware restore r.Body and r.ContentLength",
+}
 
 // wholeBody returns the body for comparison. An unavailable body is an error only
 // if the request has an Idempotency-Key.
@@ -45,14 +48,14 @@ func (req *request) wholeBody(keyed bool) (body []byte, whole bool, err error) {
 	}
 	body, err = req.peekBody(g.maxBody)
 	consumed := errors.Is(err, reqbody.ErrConsumed)
-	if consumed && !g.warnedConsumed.Swap(true) {
-		g.observer(r.Context(), lock.Degraded{Err: errBodyConsumed})
+	if consumed {
+		g.problems.Report(r.Context(), bodyConsumed, nil)
 	}
 	switch {
 	case err == nil || !keyed:
 		return body, err == nil, nil
 	case consumed:
-		return nil, false, deny(BodyConsumed, "", errBodyConsumed)
+		return nil, false, deny(BodyConsumed, "", errors.New("middleware: "+bodyConsumed.Message))
 	case is[*http.MaxBytesError](err):
 		return nil, false, denyInput(err, KeyFailed)
 	default:

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"net/http"
 	"sync"
-	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/reqbody"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -23,8 +23,7 @@ type Guard struct {
 	holds    holdTime
 	bodies   reqbody.Pool
 	routes   sync.Map // route name to *telemetry.Route
-
-	warnedConsumed, warnedUnreachable atomic.Bool
+	problems degrade.Reporter
 }
 
 // NewGuard returns a Guard that derives a key from each request and locks it in
@@ -41,6 +40,7 @@ func NewGuard(locks lock.Locker, key keyfuncs.Func, opts ...Option) (*Guard, err
 		return nil, err
 	}
 	g := &Guard{config: c, locks: locks, key: key, bodies: reqbody.Pool{Size: max(bodyMemory, c.maxQuotaBody)}}
+	g.problems.Observer = c.observer
 	if c.fallbackLocks != nil {
 		g.fallback = newFallbackLocker(locks, c.fallbackLocks, c.observer)
 	}

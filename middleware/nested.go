@@ -4,6 +4,7 @@ import (
 	"context"
 	"reflect"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -20,8 +21,11 @@ type scope struct {
 type scopeKey struct{}
 
 func (s *scope) Value(key any) any {
-	if _, ok := key.(scopeKey); ok {
+	switch key.(type) {
+	case scopeKey:
 		return s
+	case degrade.ContextKey:
+		return &s.guard.problems
 	}
 	return s.Context.Value(key)
 }

@@ -13,8 +13,8 @@ type Observer func(context.Context, Event)
 // An Event is something that a guard or a Locker reports.
 //
 // A guard reports [Acquired], [Denied], [Abandoned], [Overran], [Released], [Joined],
-// [Replayed], [Reserved], [Settled], [FallbackBegan] and [FallbackEnded]. A Locker reports
-// [Lost], [Expired], [BackendFailed], [BackendRecovered] and [KeptBack]. Both report [Degraded].
+// [Replayed], [Reserved], [Settled], [Unprotected], [FallbackBegan] and [FallbackEnded]. A Locker
+// reports [Lost], [Expired], [BackendFailed], [BackendRecovered] and [KeptBack]. Both report [Degraded].
 type Event interface{ event() }
 
 type (
@@ -143,6 +143,13 @@ type (
 	// problem and the fix. Each problem is reported once, except that foreign data under a
 	// lock's key is reported once a minute.
 	Degraded struct{ Err error }
+
+	// Unprotected reports each case in which a feature did not work for a request, because of
+	// the set-up, a limit or a store. A guard sends [Degraded] before the first case of each cause.
+	Unprotected struct {
+		Feature string // such as "replay", or "guard" if several features are affected
+		Cause   string // a constant, such as "body_consumed"
+	}
 )
 
 func (Acquired) event()         {}
@@ -162,3 +169,4 @@ func (BackendFailed) event()    {}
 func (BackendRecovered) event() {}
 func (KeptBack) event()         {}
 func (Degraded) event()         {}
+func (Unprotected) event()      {}

@@ -35,6 +35,7 @@ var logged = []struct {
 	{lock.Expired{Name: "k"}, `level=WARN msg="reqlock: lease expired without a release" name=k`},
 	{lock.BackendFailed{Err: lock.ErrUnavailable}, `level=WARN msg="reqlock: backend unavailable" err="lock: backend unavailable"`},
 	{lock.BackendRecovered{Backend: "redis", After: time.Minute}, `level=INFO msg="reqlock: backend available again" backend=redis after=1m0s`},
+	{lock.Unprotected{Feature: "guard", Cause: "body_consumed"}, `level=DEBUG msg="reqlock: unprotected" feature=guard cause=body_consumed`},
 	{lock.Degraded{Err: errors.New("SUBSCRIBE refused")}, `level=WARN msg="reqlock: configuration problem" err="SUBSCRIBE refused"`},
 }
 

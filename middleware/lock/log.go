@@ -61,6 +61,8 @@ func LogTo(log *slog.Logger) Observer {
 			write("reqlock: backend restarted, no free key is granted during the grace period", "backend", e.Backend, "for", e.For)
 		case Degraded:
 			write("reqlock: configuration problem", "err", e.Err)
+		case Unprotected:
+			write("reqlock: unprotected", "feature", e.Feature, "cause", e.Cause)
 		}
 	}
 }

@@ -1,7 +1,7 @@
 // Package metrics exports the events of guards and Lockers to Prometheus.
 //
 // Create one [Metrics] per process, and pass its [Metrics.Observer] to the WithObserver
-// option of every guard and Locker. The only labels are the route and the outcome, so
+// option of every guard and Locker. Every label is a route or a constant, so
 // clients cannot create series.
 //
 // The series and alerts are described in
@@ -29,6 +29,7 @@ var (
 // concurrent use. It keeps a few bytes for each guard, so do not create guards per request.
 type Metrics struct {
 	requests, tokens, fallbackLeases *prometheus.CounterVec
+	degraded                         *prometheus.CounterVec
 	wait, hold                       *prometheus.HistogramVec
 	held, fallback                   *prometheus.GaugeVec
 	waiting                          *prometheus.Desc
@@ -51,6 +52,9 @@ func New() *Metrics {
 		fallbackLeases: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "reqlock_fallback_leases_total", Help: "Leases that the fallback granted.",
 		}, byRoute),
+		degraded: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "reqlock_degraded_total", Help: "Cases in which a feature did not work for a request.",
+		}, []string{"feature", "cause"}),
 		wait: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "reqlock_wait_seconds", Help: "Time spent acquiring a key, with or without success.", Buckets: waitBuckets,
 		}, byRoute),
@@ -94,7 +98,9 @@ func (m *Metrics) Observer(next lock.Observer) lock.Observer {
 }
 
 func (m *Metrics) record(ctx context.Context, e lock.Event) {
-	switch e.(type) {
+	switch e := e.(type) {
+	case lock.Unprotected:
+		m.degraded.WithLabelValues(e.Feature, e.Cause).Inc()
 	case lock.Lost:
 		m.lost.Inc()
 	case lock.Expired:
@@ -137,6 +143,6 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 func (m *Metrics) collectors() []prometheus.Collector {
 	return []prometheus.Collector{
 		m.requests, m.tokens, m.fallbackLeases, m.wait, m.hold, m.held, m.fallback,
-		m.lost, m.expired, m.backendFailures, m.backendsDown,
+		m.degraded, m.lost, m.expired, m.backendFailures, m.backendsDown,
 	}
 }

@@ -1,0 +1,67 @@
+// Package degrade reports requests that a feature could not protect, because of the set-up,
+// a limit or a store. Every case is counted, and the first case of each problem is logged
+// with its remedy.
+package degrade
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// A Feature is the protection that a [Problem] limits. Its value is a metric label.
+type Feature string
+
+// The features of a guard. Guard stands for problems that affect several of them.
+const (
+	Guard  Feature = "guard"
+	Join   Feature = "join"
+	Replay Feature = "replay"
+	Resume Feature = "resume"
+	Quota  Feature = "quota"
+)
+
+// A Problem is one reason why a feature does not work. Declare it in a variable next to the
+// code that detects it, and list its Cause in docs/troubleshooting.md.
+type Problem struct {
+	Feature Feature
+	Cause   string // constant in snake case; a metric label, and therefore API
+	Message string // description of the effect and the remedy
+}
+
+// A Reporter sends the problems of one guard to its observer. It is safe for concurrent use.
+type Reporter struct {
+	Observer lock.Observer
+	warned   sync.Map // set of lock.Unprotected
+}
+
+// Report sends [lock.Unprotected]. The first call for a feature and cause also sends
+// [lock.Degraded]. err adds details to that warning, and can be nil.
+func (r *Reporter) Report(ctx context.Context, p Problem, err error) {
+	event := lock.Unprotected{Feature: string(p.Feature), Cause: p.Cause}
+	if _, warned := r.warned.LoadOrStore(event, nil); !warned {
+		warning := fmt.Errorf("%s: %s: %s", p.Feature, p.Cause, p.Message)
+		if err != nil {
+			warning = fmt.Errorf("%w: %w", warning, err)
+		}
+		r.Observer(ctx, lock.Degraded{Err: warning})
+	}
+	r.Observer(ctx, event)
+}
+
+// ContextKey is the context key of a *[Reporter]. The context of a guard's lease has one.
+type ContextKey struct{}
+
+// From returns the Reporter of the innermost guard in ctx. Outside a guard, the result
+// discards its events.
+func From(ctx context.Context) *Reporter {
+	if r, ok := ctx.Value(ContextKey{}).(*Reporter); ok {
+		return r
+	}
+	return &Reporter{Observer: func(context.Context, lock.Event) {}}
+}
+
+// Report reports p to the innermost guard in ctx. See [Reporter.Report].
+func Report(ctx context.Context, p Problem, err error) { From(ctx).Report(ctx, p, err) }
