@@ -11,7 +11,7 @@ import (
 
 // leadAttempt makes the contender's attempt, which concurrent callers can share.
 func (l *Locker) leadAttempt(ctx context.Context, c *caller) (ls *lease, err error) {
-	if err := l.limiter.enter(ctx, c.deadline); err != nil {
+	if err := l.limiter.enter(ctx, max(time.Until(c.deadline), l.config.Timeout)); err != nil {
 		return nil, cmp.Or(ctx.Err(), l.unavailable(err))
 	}
 	defer func() { l.limiter.leave(errors.Is(err, lock.ErrUnavailable)) }()
@@ -38,7 +38,7 @@ func (l *Locker) shareAttempt(ctx context.Context, c *caller) error {
 			return nil, l.checkAvailable()
 		}
 		// The contender has not started its first attempt yet, or has just failed.
-		ctx, cancel := callContext(ctx)
+		ctx, cancel := l.callContext(ctx)
 		defer cancel()
 		if _, err := l.backend.Holder(ctx, c.key); err != nil {
 			return nil, l.unavailable(err)
@@ -63,7 +63,7 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 	if !claim.Waits {
 		claim = Claim{Key: c.key, Token: c.intent.newToken(), TTL: c.options.TTL, Waits: c.options.Wait > 0}
 	}
-	callCtx, cancel := callContext(ctx)
+	callCtx, cancel := l.callContext(ctx)
 	defer cancel()
 	sent := time.Now()
 	fence, err := l.backend.Acquire(callCtx, claim)

@@ -46,7 +46,7 @@ func (l *Locker) releaseInBackground(c Claim) {
 func (l *Locker) releaseUntilAnswered(ctx context.Context, c Claim) bool {
 	backoff := Backoff{Min: 50 * time.Millisecond, Max: time.Second}
 	for attempts := 1; ; attempts++ {
-		callCtx, cancel := context.WithTimeout(ctx, CallTimeout)
+		callCtx, cancel := context.WithTimeout(ctx, l.config.Timeout)
 		err := l.backend.Release(callCtx, c)
 		cancel()
 		if err == nil || errors.Is(err, lock.ErrLost) || !Sleep(ctx, backoff.Delay(attempts)) {

@@ -23,6 +23,7 @@ const (
 type Health struct {
 	name     string
 	observer lock.Observer
+	timeout  time.Duration
 	probe    func(context.Context) error
 
 	lifetime context.Context // cancelled by Close, with mu held
@@ -38,9 +39,9 @@ type Health struct {
 }
 
 // NewHealth returns the Health of the named server. The caller must close it.
-// probe returns an error if the server is unreachable.
-func NewHealth(name string, observer lock.Observer, probe func(context.Context) error) *Health {
-	h := &Health{name: name, observer: observer, probe: probe}
+// probe returns an error if the server is unreachable. Its context ends after timeout.
+func NewHealth(name string, observer lock.Observer, timeout time.Duration, probe func(context.Context) error) *Health {
+	h := &Health{name: name, observer: observer, timeout: timeout, probe: probe}
 	h.lifetime, h.stop = context.WithCancel(context.Background())
 	return h
 }
@@ -91,7 +92,7 @@ func (h *Health) Succeeded(ctx context.Context) {
 
 func (h *Health) probeUntilReachable() {
 	for wasOpen := false; ; wasOpen = true {
-		ctx, cancel := context.WithTimeout(h.lifetime, CallTimeout)
+		ctx, cancel := context.WithTimeout(h.lifetime, h.timeout)
 		err := h.probe(ctx)
 		cancel()
 		h.mu.Lock()

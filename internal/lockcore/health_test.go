@@ -18,7 +18,7 @@ func TestBreakerIsOpenWhileTheProbeFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var events guardtest.Events
 		down, probes := errors.New("down"), make(chan error)
-		health := lockcore.NewHealth("server", events.Observe, func(context.Context) error { return <-probes })
+		health := lockcore.NewHealth("server", events.Observe, time.Second, func(context.Context) error { return <-probes })
 		defer health.Close()
 		afterProbe := func(result error) error {
 			probes <- result

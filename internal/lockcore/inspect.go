@@ -100,7 +100,7 @@ func (in Inspector) withClaim(ctx context.Context, id string, act func(context.C
 	if !h.HasID(id) {
 		return false, nil
 	}
-	ctx, cancel := callContext(ctx)
+	ctx, cancel := in.locker.callContext(ctx)
 	defer cancel()
 	err = act(ctx, Claim{Key: key, Token: h.Token, TTL: h.TTL})
 	if err != nil && !errors.Is(err, lock.ErrLost) {

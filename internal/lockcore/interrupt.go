@@ -22,7 +22,7 @@ func (l *Locker) Interrupt(ctx context.Context, key string) (bool, error) {
 	if err := l.checkAvailable(); err != nil {
 		return false, err
 	}
-	ctx, cancel := callContext(ctx)
+	ctx, cancel := l.callContext(ctx)
 	defer cancel()
 	token, err := l.backend.Holder(ctx, key)
 	if err == nil && token != "" {
@@ -60,7 +60,7 @@ func (l *Locker) interruptRemoteHolder(ctx context.Context, c *caller) error {
 	if !c.interrupts() && !c.turn.AnyBehind((*caller).interrupts) {
 		return nil
 	}
-	ctx, cancel := callContext(ctx)
+	ctx, cancel := l.callContext(ctx)
 	defer cancel()
 	token, err := l.backend.Holder(ctx, c.key)
 	if err != nil {

@@ -88,7 +88,7 @@ func (ls *lease) release(ctx context.Context) error {
 		return lost
 	}
 	defer ls.caller.turn.Pass()
-	ctx, cancel := callContext(ctx)
+	ctx, cancel := ls.locker.callContext(ctx)
 	defer cancel()
 	ls.locker.limiter.occupy()
 	err := ls.locker.backend.Release(ctx, ls.claim)

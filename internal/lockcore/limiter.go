@@ -22,15 +22,15 @@ type limiter struct {
 	excess int // the number of calls in flight beyond the slots
 }
 
-// enter waits for a slot until the deadline, but at least for CallTimeout. If it
-// returns nil, the caller must call leave.
-func (lim *limiter) enter(ctx context.Context, deadline time.Time) error {
+// enter waits for a slot for at most timeout. If it returns nil, the caller must
+// call leave.
+func (lim *limiter) enter(ctx context.Context, timeout time.Duration) error {
 	select {
 	case lim.slots <- struct{}{}:
 		return nil
 	default:
 	}
-	ctx, cancel := context.WithTimeout(ctx, max(time.Until(deadline), CallTimeout))
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	select {
 	case lim.slots <- struct{}{}:

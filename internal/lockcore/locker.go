@@ -1,6 +1,7 @@
 package lockcore
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,8 +16,17 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// CallTimeout limits each call to a Backend, except Wait.
+// CallTimeout is the default of Config.Timeout. It leaves time to reject a
+// request within a second.
 const CallTimeout = 750 * time.Millisecond
+
+// CheckTimeout validates the argument of the named package's WithTimeout.
+func CheckTimeout(name string, d time.Duration) error {
+	if d < time.Millisecond || d > time.Hour {
+		return fmt.Errorf("%s: WithTimeout(%v): the timeout must be between 1ms and 1h", name, d)
+	}
+	return nil
+}
 
 var errClosed = errors.New("the Locker is closed")
 
@@ -24,6 +34,7 @@ var errClosed = errors.New("the Locker is closed")
 type Config struct {
 	Name     string        // the public package's name, for error messages
 	Observer lock.Observer // the receiver of lock.Lost events
+	Timeout  time.Duration // the limit of each Backend call except Wait; 0 selects CallTimeout
 
 	// Yield is how long the Locker leaves a key free after its own callers have
 	// held the key back to back for ten times as long. A back end without a
@@ -52,6 +63,7 @@ type Locker struct {
 
 // New returns a Locker. The caller must close it.
 func New(backend Backend, config Config) *Locker {
+	config.Timeout = cmp.Or(config.Timeout, CallTimeout)
 	l := &Locker{config: config, backend: backend, leases: make(map[*lease]struct{})}
 	l.sessions, _ = backend.(SessionBackend)
 	l.lifetime, l.stop = context.WithCancel(context.Background())
@@ -93,6 +105,6 @@ func (l *Locker) unavailable(cause error) error {
 
 // callContext returns the context for a call to the back end. It ignores the
 // cancellation of ctx, because an aborted call has an unknown outcome.
-func callContext(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(context.WithoutCancel(ctx), CallTimeout)
+func (l *Locker) callContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(context.WithoutCancel(ctx), l.config.Timeout)
 }

@@ -44,7 +44,7 @@ func (ls *lease) maintain() {
 
 	// The call must return before the lease expires, because it can succeed on a
 	// quorum while one server hangs.
-	timeout := min(time.Until(ValidUntil(renewed, ls.claim.TTL))*4/5, CallTimeout)
+	timeout := min(time.Until(ValidUntil(renewed, ls.claim.TTL))*4/5, ls.locker.config.Timeout)
 	ctx, cancel := context.WithTimeout(ls.locker.lifetime, timeout)
 	defer cancel()
 	if time.Since(renewed) >= ls.claim.TTL/3 {

@@ -31,7 +31,7 @@ func (l *Locker) withdraw(ctx context.Context, claim Claim, cause error) error {
 		l.sessions.Abandon(claim)
 		return cause
 	}
-	ctx, cancel := callContext(ctx)
+	ctx, cancel := l.callContext(ctx)
 	defer cancel()
 	if err := l.backend.Release(ctx, claim); err != nil && !errors.Is(err, lock.ErrLost) {
 		l.sessions.Abandon(claim)

@@ -64,7 +64,7 @@ func newDatabase(application *pgxpool.Pool, size int32, observer lock.Observer) 
 		return nil, fmt.Errorf("pglock: %w", err)
 	}
 	db := &database{name: fmt.Sprintf("PostgreSQL at %s:%d", c.ConnConfig.Host, c.ConnConfig.Port), pool: pool}
-	db.health = lockcore.NewHealth(db.name, observer, db.probe)
+	db.health = lockcore.NewHealth(db.name, observer, lockcore.CallTimeout, db.probe)
 	return db, nil
 }
 

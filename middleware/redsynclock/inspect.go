@@ -50,7 +50,7 @@ func (b *backend) Keys(ctx context.Context, prefix string, found func(key string
 func (b *backend) Holders(ctx context.Context, keys []string) (map[string]listing.Holder, error) {
 	redisKeys := func(key string) []string { return []string{b.names.mutex(key), b.names.fence(key)} }
 	holders, err := listing.ReadMajority(b.servers, func(srv *server) (map[string]listing.Holder, error) {
-		return withTimeout(ctx, func(ctx context.Context) (map[string]listing.Holder, error) {
+		return withTimeout(ctx, srv.timeout, func(ctx context.Context) (map[string]listing.Holder, error) {
 			return redislist.Read(ctx, srv.client, keys, redisKeys)
 		})
 	})
@@ -67,21 +67,21 @@ func (b *backend) Holders(ctx context.Context, keys []string) (map[string]listin
 
 // scan does not use [call], because an ACL that forbids SCAN is not an outage.
 func (srv *server) scan(ctx context.Context, prefix string, found func(name string)) error {
-	shards, err := withTimeout(ctx, srv.shards)
+	shards, err := withTimeout(ctx, srv.timeout, srv.shards)
 	if err != nil {
 		return err
 	}
 	for _, shard := range shards {
-		if err := redislist.Scan(ctx, scanWithTimeout(shard), prefix, "", found); err != nil {
+		if err := redislist.Scan(ctx, srv.scanWithTimeout(shard), prefix, "", found); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func scanWithTimeout(client redis.Cmdable) redislist.ScanFunc {
+func (srv *server) scanWithTimeout(client redis.Cmdable) redislist.ScanFunc {
 	return func(ctx context.Context, cursor uint64, match string, count int64) *redis.ScanCmd {
-		cmd, err := withTimeout(ctx, func(ctx context.Context) (*redis.ScanCmd, error) {
+		cmd, err := withTimeout(ctx, srv.timeout, func(ctx context.Context) (*redis.ScanCmd, error) {
 			return client.Scan(ctx, cursor, match, count), nil
 		})
 		if err != nil {

@@ -25,7 +25,7 @@ func newBackend(clients []redis.UniversalClient, c config) *backend {
 	b := &backend{names: names{c.prefix}, backoff: c.backoff}
 	var pools []redsyncredis.Pool
 	for _, client := range clients {
-		srv := newServer(client, c.observer)
+		srv := newServer(client, c)
 		b.servers = append(b.servers, srv)
 		pools = append(pools, goredis.NewPool(mutexClient{client, srv}))
 	}

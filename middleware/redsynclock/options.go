@@ -17,6 +17,7 @@ type Option func(*config) error
 type config struct {
 	prefix   string
 	backoff  lockcore.Backoff
+	timeout  time.Duration
 	observer lock.Observer
 
 	expiryEvents bool
@@ -26,6 +27,7 @@ func newConfig(opts []Option) (config, error) {
 	c := config{
 		prefix:   "reqlock:mutex:",
 		backoff:  lockcore.Backoff{Min: 10 * time.Millisecond, Max: 200 * time.Millisecond},
+		timeout:  600 * time.Millisecond,
 		observer: lock.LogTo(nil),
 	}
 	var errs []error
@@ -66,6 +68,17 @@ func WithBackoff(min, max time.Duration) Option {
 		}
 		c.backoff = lockcore.Backoff{Min: min, Max: max}
 		return nil
+	}
+}
+
+// WithTimeout sets how long the Locker waits for the reply to one command before
+// it returns [lock.ErrUnavailable]. The default is 600 ms. A longer timeout suits
+// a distant server or a busy machine, but the Locker then detects an outage later.
+// An acquire or a renewal never waits longer than 80 % of the TTL.
+func WithTimeout(d time.Duration) Option {
+	return func(c *config) error {
+		c.timeout = d
+		return lockcore.CheckTimeout("redsynclock", d)
 	}
 }
 

@@ -69,7 +69,10 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 
 func newLocker(clients []redis.UniversalClient, c config) *Locker {
 	b := newBackend(clients, c)
-	core := lockcore.New(b, lockcore.Config{Name: "redsynclock", Observer: c.observer, Yield: yield})
+	// The margin leaves redsync time to undo a failed attempt on the other servers
+	// of a quorum when one server hangs.
+	timeout := c.timeout + c.timeout/4
+	core := lockcore.New(b, lockcore.Config{Name: "redsynclock", Observer: c.observer, Timeout: timeout, Yield: yield})
 	return &Locker{core: core, backend: b, expiries: c.watchExpiries(clients[0])}
 }
 

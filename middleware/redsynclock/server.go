@@ -9,26 +9,22 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/lockcore"
-	"github.com/reqlock/reqlock/middleware/lock"
 )
-
-// commandTimeout leaves redsync time to undo a failed attempt on the other
-// servers of a quorum when one server hangs.
-const commandTimeout = lockcore.CallTimeout - 150*time.Millisecond
 
 // A server adds a timeout and a circuit breaker to a go-redis client.
 type server struct {
-	name   string
-	client redis.UniversalClient
-	health *lockcore.Health
+	name    string
+	client  redis.UniversalClient
+	timeout time.Duration
+	health  *lockcore.Health
 }
 
-func newServer(client redis.UniversalClient, observer lock.Observer) *server {
-	srv := &server{name: "Redis", client: client}
+func newServer(client redis.UniversalClient, c config) *server {
+	srv := &server{name: "Redis", client: client, timeout: c.timeout}
 	if addr := address(client); addr != "" {
 		srv.name += " at " + addr
 	}
-	srv.health = lockcore.NewHealth(srv.name, observer, srv.probe)
+	srv.health = lockcore.NewHealth(srv.name, c.observer, c.timeout, srv.probe)
 	return srv
 }
 
@@ -48,7 +44,7 @@ func (srv *server) probe(ctx context.Context) error {
 		cluster.ReloadState(ctx) // otherwise go-redis can miss a failover for a minute
 		return nil
 	}
-	_, err := withTimeout(ctx, func(ctx context.Context) (string, error) { return srv.client.Ping(ctx).Result() })
+	_, err := withTimeout(ctx, srv.timeout, func(ctx context.Context) (string, error) { return srv.client.Ping(ctx).Result() })
 	if _, replied := errors.AsType[redis.Error](err); err == nil || replied {
 		return nil
 	}
@@ -60,7 +56,7 @@ func call[T any](ctx context.Context, srv *server, command func(context.Context)
 	if err := errors.Join(srv.health.Err(), ctx.Err()); err != nil {
 		return reply, err
 	}
-	reply, err = withTimeout(ctx, command)
+	reply, err = withTimeout(ctx, srv.timeout, command)
 	switch {
 	case err == nil:
 		srv.health.Succeeded(ctx)
@@ -75,8 +71,8 @@ func call[T any](ctx context.Context, srv *server, command func(context.Context)
 // withTimeout runs command on another goroutine, because a default go-redis
 // client ignores the context while it waits for a reply. An abandoned command
 // ends with the client's ReadTimeout.
-func withTimeout[T any](ctx context.Context, command func(context.Context) (T, error)) (T, error) {
-	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
+func withTimeout[T any](ctx context.Context, timeout time.Duration, command func(context.Context) (T, error)) (T, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var (
 		reply T

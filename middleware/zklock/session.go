@@ -39,7 +39,7 @@ func newSession(c config) *session {
 	s := &session{config: c, name: "ZooKeeper at " + strings.Join(c.servers, ",")}
 	s.lifetime, s.stop = context.WithCancel(context.Background())
 	s.client.Store(newClient(c))
-	s.health = lockcore.NewHealth(s.name, c.observer, func(ctx context.Context) error { return s.run(ctx, s.barrier) })
+	s.health = lockcore.NewHealth(s.name, c.observer, lockcore.CallTimeout, func(ctx context.Context) error { return s.run(ctx, s.barrier) })
 	s.beating.Go(s.heartbeat)
 	return s
 }
