@@ -35,6 +35,7 @@ type Metrics struct {
 	waiting                          *prometheus.Desc
 	lost, expired, backendFailures   prometheus.Counter
 	backendsDown                     prometheus.Gauge
+	memory                           []prometheus.Collector
 
 	routes sync.Map // *telemetry.Route to *routeSeries
 }
@@ -80,6 +81,7 @@ func New() *Metrics {
 		backendsDown: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "reqlock_backends_down", Help: "Backend servers that are unavailable, counted once per Locker.",
 		}),
+		memory: memoryGauges(),
 	}
 }
 
@@ -141,8 +143,8 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 }
 
 func (m *Metrics) collectors() []prometheus.Collector {
-	return []prometheus.Collector{
+	return append([]prometheus.Collector{
 		m.requests, m.tokens, m.fallbackLeases, m.wait, m.hold, m.held, m.fallback,
 		m.degraded, m.lost, m.expired, m.backendFailures, m.backendsDown,
-	}
+	}, m.memory...)
 }
