@@ -2,16 +2,17 @@ package redisconn
 
 import (
 	"context"
+	"time"
 
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/go-redis/v9/auth"
 )
 
-// boundCredentials limits the credentials providers to StepTimeout, because a
+// boundCredentials limits the credentials providers to timeout, because a
 // provider may call a slow token service.
-func boundCredentials(o *redis.Options) {
+func boundCredentials(o *redis.Options, timeout time.Duration) {
 	if o.StreamingCredentialsProvider != nil {
-		o.StreamingCredentialsProvider = boundedProvider{o.StreamingCredentialsProvider}
+		o.StreamingCredentialsProvider = boundedProvider{o.StreamingCredentialsProvider, timeout}
 	}
 	withContext, plain := o.CredentialsProviderContext, o.CredentialsProvider
 	if withContext == nil && plain == nil {
@@ -19,7 +20,7 @@ func boundCredentials(o *redis.Options) {
 	}
 	type login struct{ username, password string }
 	o.CredentialsProviderContext = func(ctx context.Context) (string, string, error) {
-		ctx, cancel := context.WithTimeout(ctx, StepTimeout)
+		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		l, err := await(ctx, "credentials provider", func() (l login, err error) {
 			if withContext != nil { // the same precedence as in go-redis
@@ -35,6 +36,7 @@ func boundCredentials(o *redis.Options) {
 
 type boundedProvider struct {
 	provider auth.StreamingCredentialsProvider
+	timeout  time.Duration
 }
 
 func (p boundedProvider) Subscribe(listener auth.CredentialsListener) (auth.Credentials, auth.UnsubscribeFunc, error) {
@@ -42,7 +44,7 @@ func (p boundedProvider) Subscribe(listener auth.CredentialsListener) (auth.Cred
 		credentials auth.Credentials
 		unsubscribe auth.UnsubscribeFunc
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), StepTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), p.timeout)
 	defer cancel()
 	s, err := await(ctx, "credentials provider", func() (s subscription, err error) {
 		s.credentials, s.unsubscribe, err = p.provider.Subscribe(listener)

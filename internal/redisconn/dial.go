@@ -40,9 +40,9 @@ func await[T any](ctx context.Context, name string, callback func() (T, error), 
 	}
 }
 
-// boundDialer limits dials to StepTimeout and adds the connections to conns.
+// boundDialer limits dials to timeout and adds the connections to conns.
 // go-redis's own dialer ignores the context during the TLS handshake.
-func boundDialer(o *redis.Options, conns *Connections) {
+func boundDialer(o *redis.Options, conns *Connections, timeout time.Duration) {
 	dial := o.Dialer
 	if dial == nil {
 		dial = redis.NewDialer(o)
@@ -50,7 +50,7 @@ func boundDialer(o *redis.Options, conns *Connections) {
 	// The limit is far above the pool size, so that abandoned dials do not block new ones.
 	running := make(chan struct{}, 16*o.PoolSize)
 	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-		ctx, cancel := context.WithTimeout(ctx, StepTimeout)
+		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		select {
 		case running <- struct{}{}:

@@ -3,7 +3,7 @@
 // An application's own client does not suit a lock. It may wait for seconds, it
 // repeats commands whose outcome is unknown, and other traffic can exhaust its
 // pool and starve a renewal. A derived client has its own pool, sends each command
-// once and bounds every step by [StepTimeout].
+// once and bounds every step by a timeout.
 package redisconn
 
 import (
@@ -15,10 +15,10 @@ import (
 	"github.com/redis/go-redis/v9/maintnotifications"
 )
 
-// StepTimeout bounds each step of an operation: the dial, the credentials provider,
+// DefaultTimeout bounds each step of an operation: the dial, the credentials provider,
 // the handshake and the command. It is independent of any TTL, because a caller
 // needs a prompt result however long its lease is.
-const StepTimeout = 500 * time.Millisecond
+const DefaultTimeout = 500 * time.Millisecond
 
 // A ConnectHook has the type of redis.Options.OnConnect.
 type ConnectHook = func(context.Context, *redis.Conn) error
@@ -28,21 +28,22 @@ type Endpoint struct {
 	Connections
 	Options *redis.Options // the application's options; read-only
 
+	timeout   time.Duration // limit of one step
 	newClient func(*redis.Options) *redis.Client
 	app       *redis.Client // source of the hooks; nil for a Cluster node
 	clients   []*redis.Client
 }
 
 // FromClient returns the Endpoint of a single-server or failover client.
-func FromClient(app *redis.Client) *Endpoint {
-	e := FromOptions(app.Options(), redis.NewClient)
+func FromClient(app *redis.Client, timeout time.Duration) *Endpoint {
+	e := FromOptions(app.Options(), timeout, redis.NewClient)
 	e.app = app
 	return e
 }
 
 // FromOptions returns an Endpoint whose clients are created by newClient.
-func FromOptions(o *redis.Options, newClient func(*redis.Options) *redis.Client) *Endpoint {
-	return &Endpoint{Connections: Connections{sentinel: UsesSentinel(o)}, Options: o, newClient: newClient}
+func FromOptions(o *redis.Options, timeout time.Duration, newClient func(*redis.Options) *redis.Client) *Endpoint {
+	return &Endpoint{Connections: Connections{sentinel: UsesSentinel(o)}, Options: o, timeout: timeout, newClient: newClient}
 }
 
 // NewClient returns a client with at most poolSize connections. Each adjust function
@@ -52,8 +53,8 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 	o.MaxRetries = -1
 	o.DialerRetries = 1
 	o.ContextTimeoutEnabled = true
-	capTimeouts(&o.DialTimeout, &o.ReadTimeout, &o.WriteTimeout)
-	o.PoolTimeout = StepTimeout
+	applyTimeout(e.timeout, &o.DialTimeout, &o.ReadTimeout, &o.WriteTimeout)
+	o.PoolTimeout = e.timeout
 	o.MinIdleConns = 0
 	o.PoolSize, o.MaxActiveConns = poolSize, poolSize
 	o.PipelinePoolSize = -1           // no separate pool for pipelines
@@ -63,8 +64,8 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 	// Each of these features would add a round trip to every new connection.
 	o.DisableIdentity = true
 	o.MaintNotificationsConfig = &maintnotifications.Config{Mode: maintnotifications.ModeDisabled}
-	boundDialer(&o, &e.Connections)
-	boundCredentials(&o)
+	boundDialer(&o, &e.Connections, e.timeout)
+	boundCredentials(&o, e.timeout)
 	for _, f := range adjust {
 		f(&o)
 	}
@@ -84,18 +85,18 @@ func (e *Endpoint) Close() (err error) {
 // NewClusterClient derives a Cluster client that uses only masters. onNode receives
 // the options of each node, which can be passed to [FromOptions]. The client rarely
 // reloads the slot map on a timer, so the caller must refresh the map.
-func NewClusterClient(app *redis.ClusterOptions, onNode func(redis.Options)) *redis.ClusterClient {
+func NewClusterClient(app *redis.ClusterOptions, timeout time.Duration, onNode func(redis.Options)) *redis.ClusterClient {
 	o := *app
 	o.NewClient = func(nodeOptions *redis.Options) *redis.Client {
 		onNode(*nodeOptions)
-		boundDialer(nodeOptions, new(Connections))
-		boundCredentials(nodeOptions)
+		boundDialer(nodeOptions, new(Connections), timeout)
+		boundCredentials(nodeOptions, timeout)
 		return app.NewClient(nodeOptions)
 	}
 	o.ReadOnly, o.RouteByLatency, o.RouteRandomly = false, false, false
 	o.ContextTimeoutEnabled = true
 	o.DialerRetries = 1
-	capTimeouts(&o.DialTimeout, &o.ReadTimeout, &o.WriteTimeout)
+	applyTimeout(timeout, &o.DialTimeout, &o.ReadTimeout, &o.WriteTimeout)
 	o.MinIdleConns = 0
 	o.ClusterStateReloadInterval = time.Hour
 	o.MaintNotificationsConfig = &maintnotifications.Config{Mode: maintnotifications.ModeDisabled}
@@ -114,10 +115,12 @@ func Chain(hooks ...ConnectHook) ConnectHook {
 	}
 }
 
-func capTimeouts(timeouts ...*time.Duration) {
+// applyTimeout shortens a client's timeouts to limit. A limit above the default also
+// extends them, because the defaults of go-redis would otherwise override that limit.
+func applyTimeout(limit time.Duration, timeouts ...*time.Duration) {
 	for _, d := range timeouts {
-		if *d <= 0 || *d > StepTimeout {
-			*d = StepTimeout
+		if *d <= 0 || *d > limit || limit > DefaultTimeout {
+			*d = limit
 		}
 	}
 }

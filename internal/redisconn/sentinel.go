@@ -26,7 +26,7 @@ func (e *Endpoint) WatchMaster(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		// StepTimeout does not apply: go-redis abandons a silent sentinel only after
+		// e.timeout does not apply: go-redis abandons a silent sentinel only after
 		// the application's own timeouts have passed.
 		conn, err := await(ctx, "dialer", func() (net.Conn, error) {
 			return e.Options.Dialer(ctx, "tcp", e.Options.Addr)

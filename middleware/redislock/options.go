@@ -8,10 +8,12 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/lockcore"
+	"github.com/reqlock/reqlock/internal/redisconn"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/inbox"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/mutex"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/node"
+	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
 )
 
 // An Option configures [New] or [NewQuorum]. If an option is repeated, the last one applies.
@@ -21,13 +23,14 @@ type config struct {
 	prefix  string
 	observe lock.Observer
 	handoff int
+	timeout time.Duration
 	grace   *time.Duration // nil means the longest TTL
 
 	expiryEvents bool
 }
 
 func newConfig(opts []Option) (config, error) {
-	c := config{prefix: "reqlock:", observe: lock.LogTo(nil), handoff: 16}
+	c := config{prefix: "reqlock:", observe: lock.LogTo(nil), handoff: 16, timeout: redisconn.DefaultTimeout}
 	errs := make([]error, len(opts))
 	for i, apply := range opts {
 		if apply == nil {
@@ -41,12 +44,14 @@ func newConfig(opts []Option) (config, error) {
 
 func (c config) newEnv() (*node.Env, context.CancelFunc) {
 	lifetime, cancel := context.WithCancel(context.Background())
+	timeouts := wire.NewTimeouts(c.timeout)
 	return &node.Env{
 		Lifetime: lifetime,
 		Prefix:   c.prefix,
 		Observe:  func(ctx context.Context, e lock.Event) { lockcore.Notify(ctx, c.observe, e) },
+		Timeouts: timeouts,
 		Grace:    c.grace,
-		Inboxes:  inbox.Hub{Prefix: c.prefix + "inbox:"},
+		Inboxes:  inbox.Hub{Prefix: c.prefix + "inbox:", Timeouts: timeouts},
 	}, cancel
 }
 
@@ -64,6 +69,25 @@ func WithPrefix(prefix string) Option {
 			return errors.New("redislock: WithPrefix: prefix has a brace")
 		}
 		c.prefix = prefix
+		return nil
+	}
+}
+
+// WithTimeout sets how long the Locker and its stores wait for the reply to one command.
+// A server that stays silent for that long counts as unavailable. The range is one
+// millisecond to one hour, and the default is 500 ms.
+//
+// A call that must connect first can take 1.6 × d. A command that has been sent is not
+// cancelled with its context, so a longer timeout can also delay cancelled calls and
+// Close. It never delays the end of a lease that cannot be renewed.
+//
+// Shorter read and write timeouts of the client apply too, unless d is above the default.
+func WithTimeout(d time.Duration) Option {
+	return func(c *config) error {
+		if d < time.Millisecond || d > time.Hour {
+			return fmt.Errorf("redislock: WithTimeout: %v: must be 1ms to 1h", d)
+		}
+		c.timeout = d
 		return nil
 	}
 }

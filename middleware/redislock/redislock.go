@@ -173,7 +173,7 @@ func (l *Locker) Logs() runs.LogStore { return l.logs }
 //
 // A lease that is still held ends with [lock.ErrLost], and its key becomes free when its
 // TTL has passed. Waiting and later calls get [lock.ErrUnavailable]. If Redis does not
-// respond, Close takes up to five seconds. Further calls do nothing.
+// respond, Close takes up to five seconds with the default timeout. Further calls do nothing.
 func (l *Locker) Close() (err error) {
 	l.closeOnce.Do(func() {
 		l.cancel()

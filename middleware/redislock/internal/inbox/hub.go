@@ -3,11 +3,14 @@ package inbox
 import (
 	"strings"
 	"sync"
+
+	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
 )
 
 // A Hub holds what the inboxes of one Locker share.
 type Hub struct {
-	Prefix    string                   // a channel's name is Prefix + address
+	Prefix    string // a channel's name is Prefix + address
+	Timeouts  wire.Timeouts
 	OnMessage func(token, text string) // optional handler for messages outside the lock protocol
 
 	addresses sync.Map // set of the addresses of this Locker's inboxes

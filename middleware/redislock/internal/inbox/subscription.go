@@ -22,9 +22,9 @@ const (
 	// forbiddenPause is the pause after pub/sub was forbidden. Rights rarely change.
 	forbiddenPause = 30 * time.Second
 
-	// unsupportedAfter is how long SUBSCRIBE must fail, while scripts work, before the
-	// inbox assumes a proxy that silently drops the command.
-	unsupportedAfter = 2 * time.Second
+	// unsupportedAfter is the number of timeouts for which SUBSCRIBE must fail, while scripts
+	// work, before the inbox assumes a proxy that silently drops the command.
+	unsupportedAfter = 4
 )
 
 //go:embed lua
@@ -59,10 +59,10 @@ func (in *Inbox) run() {
 
 // receive subscribes and delivers messages until the connection fails.
 func (in *Inbox) receive() error {
-	if err := in.server.CheckRestart(wire.CallTimeout); err != nil {
+	if err := in.server.CheckRestart(in.hub.Timeouts.Call); err != nil {
 		return wire.UnsentError{Err: err}
 	}
-	ctx, cancel := context.WithTimeout(in.ctx, wire.CallTimeout)
+	ctx, cancel := context.WithTimeout(in.ctx, in.hub.Timeouts.Call)
 	defer cancel()
 	sub := in.client.Subscribe(ctx)
 	closeSub := func() { _ = sub.Close() }
@@ -71,9 +71,9 @@ func (in *Inbox) receive() error {
 	if err := sub.Subscribe(ctx, in.Channel); err != nil {
 		return err
 	}
-	for timeout := wire.StepTimeout; ; timeout = pingInterval {
+	for timeout, subscribed := in.hub.Timeouts.Step, false; ; timeout, subscribed = pingInterval, true {
 		message, err := sub.ReceiveTimeout(in.ctx, timeout)
-		if timeout == pingInterval && wire.IsTimeout(err) {
+		if subscribed && wire.IsTimeout(err) {
 			message, err = in.ping(sub)
 		}
 		if err != nil {
@@ -93,12 +93,12 @@ func (in *Inbox) receive() error {
 
 // ping sends PING and returns the next message, which need not be the PONG.
 func (in *Inbox) ping(sub *redis.PubSub) (any, error) {
-	ctx, cancel := context.WithTimeout(in.ctx, wire.StepTimeout)
+	ctx, cancel := context.WithTimeout(in.ctx, in.hub.Timeouts.Step)
 	defer cancel()
 	if err := sub.Ping(ctx); err != nil {
 		return nil, err
 	}
-	return sub.ReceiveTimeout(in.ctx, wire.StepTimeout)
+	return sub.ReceiveTimeout(in.ctx, in.hub.Timeouts.Step)
 }
 
 // checkRights returns an error if scripts may not publish to the inbox. If the check
@@ -116,7 +116,7 @@ func (in *Inbox) checkRights() error {
 // tryPubSub runs rights.lua and returns its two error texts. ran is false if the
 // script did not run.
 func (in *Inbox) tryPubSub() (numsub, publish string, ran bool) {
-	ctx, cancel := context.WithTimeout(in.ctx, wire.CallTimeout)
+	ctx, cancel := context.WithTimeout(in.ctx, in.hub.Timeouts.Call)
 	defer cancel()
 	reply, err := in.client.Eval(ctx, wire.Source(files, "rights.lua"), nil, in.Channel).StringSlice()
 	if err != nil || len(reply) != 2 {
@@ -132,7 +132,7 @@ func (in *Inbox) restriction(err error, failingSince time.Time) error {
 		return err
 	case wire.IsForbidden(err):
 		return fmt.Errorf("SUBSCRIBE: %w", err)
-	case !failingSince.IsZero() && time.Since(failingSince) >= unsupportedAfter:
+	case !failingSince.IsZero() && time.Since(failingSince) >= unsupportedAfter*in.hub.Timeouts.Step:
 		if _, _, ran := in.tryPubSub(); ran {
 			return fmt.Errorf("SUBSCRIBE fails, while scripts are run: %w", err)
 		}

@@ -66,7 +66,7 @@ func (ls *lease) contend(ctx context.Context) (err error) {
 			}
 		}
 		if r.code == noResult {
-			if r, err = backend.acquire(ctx, ls, max(time.Until(ls.deadline), wire.CallTimeout)); err != nil {
+			if r, err = backend.acquire(ctx, ls, max(time.Until(ls.deadline), ls.locker.env.Timeouts.Call)); err != nil {
 				return err
 			}
 		}

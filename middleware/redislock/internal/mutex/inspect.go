@@ -65,7 +65,7 @@ func (l *Locker) InterruptLease(ctx context.Context, id string) (bool, error) {
 // tombstone keeps a delayed acquire or a quorum's renewal from restoring the lock.
 func (l *Locker) ForceRelease(ctx context.Context, id string) (bool, error) {
 	return l.sendForLease(ctx, id, node.OpRelease, func(k *keyNames, token string) wire.Command {
-		return k.leaveCommand(l.backend.releaseScript(), &token, wire.MaxCommandDelay)
+		return k.leaveCommand(l.backend.releaseScript(), &token, l.env.Timeouts.Transit)
 	})
 }
 
@@ -88,7 +88,7 @@ func (l *Locker) sendForLease(ctx context.Context, id string, op node.Op, comman
 	var held atomic.Bool
 	err = listing.OnMajority(l.backend.routers(), func(r *route.Router) error {
 		c := &node.Call{Op: op, Key: keys.lock, Build: func(*node.Call) wire.Command { return command(&keys, h.Token) }}
-		err := r.Do(ctx, wire.CallTimeout, c)
+		err := r.Do(ctx, l.env.Timeouts.Call, c)
 		if parseStatus(c.Reply) == renew.Owned {
 			held.Store(true)
 		}

@@ -153,7 +153,7 @@ func (ls *lease) release(ctx context.Context) error {
 		ctx = context.WithoutCancel(ctx)
 	}
 	// Waiting for a connection beyond the lease's end is pointless: the lock expires.
-	return l.backend.release(ctx, ls, max(wire.CallTimeout, min(time.Until(ls.Until), 4*wire.StepTimeout)))
+	return l.backend.release(ctx, ls, max(l.env.Timeouts.Call, min(time.Until(ls.Until), 4*l.env.Timeouts.Step)))
 }
 
 // replaceToken abandons the token and continues the call with a new one.
@@ -166,7 +166,7 @@ func (ls *lease) replaceToken() {
 
 // tombstone returns how long Redis must refuse an abandoned token, so that a delayed
 // acquire cannot take the lock.
-func (ls *lease) tombstone() time.Duration { return max(ls.TTL, wire.MaxCommandDelay) }
+func (ls *lease) tombstone() time.Duration { return max(ls.TTL, ls.locker.env.Timeouts.Transit) }
 
 // tombstoneIfNeeded returns 0 if every command that could take the lock got its reply.
 func (ls *lease) tombstoneIfNeeded() time.Duration {
@@ -179,7 +179,7 @@ func (ls *lease) tombstoneIfNeeded() time.Duration {
 // abandonOn removes token from one server in the background.
 func (ls *lease) abandonOn(srv *node.Server, leave *wire.Script, token string, tombstone time.Duration) {
 	keys := ls.keys // a copy, so that the task does not keep the request's context alive
-	srv.CleanUp(keys.lock, ls.TTL+max(tombstone, wire.MaxCommandDelay), func(*node.Call) wire.Command {
+	srv.CleanUp(keys.lock, ls.TTL+max(tombstone, ls.locker.env.Timeouts.Transit), func(*node.Call) wire.Command {
 		return keys.leaveCommand(leave, &token, tombstone)
 	})
 }

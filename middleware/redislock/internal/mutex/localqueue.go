@@ -83,7 +83,7 @@ func (ls *lease) awaitFirstResult(ctx context.Context) error {
 	select {
 	case <-ls.firstResult:
 		return ls.firstErr
-	case <-time.After(wire.CallTimeout):
+	case <-time.After(ls.locker.env.Timeouts.Call):
 		return nil
 	case <-outage:
 		return wire.ErrNoResponse

@@ -98,7 +98,7 @@ func NewQuorum(q *route.Quorum, maxHolders int) *Locker {
 
 func newLocker(env *node.Env, b backend, isQuorum bool, maxHolders int) *Locker {
 	l := &Locker{env: env, backend: b, isQuorum: isQuorum, maxHolders: maxHolders}
-	l.renewals = renew.New(renew.Config[*lease]{Locate: b.locate, Extend: b.extend, OnLost: l.endLost})
+	l.renewals = renew.New(renew.Config[*lease]{Locate: b.locate, Extend: b.extend, OnLost: l.endLost, Timeout: env.Timeouts.Call})
 	env.OnDataLoss = func(srv *node.Server) { // a renewal reveals whether the lock still exists
 		l.renewals.RenewNow(func(ls *lease) bool { return srv == nil || isQuorum || ls.server == srv })
 	}
@@ -162,7 +162,7 @@ func (l *Locker) Close() {
 		l.acquiring.Close()
 		close(done)
 	}()
-	async.Sleep(context.Background(), wire.CallTimeout, done)
+	async.Sleep(context.Background(), l.env.Timeouts.Call, done)
 }
 
 // endLost ends leases that the scheduler has given up. The observer runs last, because

@@ -44,7 +44,7 @@ func (b *queueBackend) acquire(ctx context.Context, ls *lease, maxWait time.Dura
 	case r.code != granted:
 	case c.ServerRestarted(): // the grant ignored the grace period
 		ls.replaceToken()
-		return b.acquire(ctx, ls, wire.CallTimeout)
+		return b.acquire(ctx, ls, b.Env.Timeouts.Call)
 	case ls.grantExpired(c):
 		ls.uncertain, err = true, errGrantedLate // Redis may still have the lock, so it needs a clean-up
 	default:
@@ -150,7 +150,7 @@ func (b *queueBackend) abandon(ls *lease, tombstone time.Duration) {
 
 func (b *queueBackend) interrupt(ctx context.Context, keys *keyNames) (bool, error) {
 	c := keys.interruptCall(b.Env)
-	if err := b.Do(ctx, wire.CallTimeout, c); err != nil {
+	if err := b.Do(ctx, b.Env.Timeouts.Call, c); err != nil {
 		return false, wire.Unavailable(err)
 	}
 	return c.Reply == int64(1), nil
@@ -177,7 +177,7 @@ func (b *queueBackend) extend(srv *node.Server, batch []*lease, timeout time.Dur
 // a subscriber as a dead process.
 func (b *queueBackend) addressInbox(ctx context.Context, ls *lease) *inbox.Inbox {
 	srv, err := b.Locate(ctx, ls.keys.lock)
-	if err != nil || openInboxes(ctx, b.Env, wire.StepTimeout, srv) != nil {
+	if err != nil || openInboxes(ctx, b.Env, b.Env.Timeouts.Step, srv) != nil {
 		return nil // the acquire reports the failure
 	}
 	return srv.Inbox

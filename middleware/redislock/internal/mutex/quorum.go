@@ -71,7 +71,7 @@ func (q *quorumBackend) abandon(ls *lease, tombstone time.Duration) {
 
 // interrupt waits for all members, because a late command would hit the next holder.
 func (q *quorumBackend) interrupt(ctx context.Context, keys *keyNames) (bool, error) {
-	vs := q.poll(ctx, wire.CallTimeout, ballot{
+	vs := q.poll(ctx, q.Env.Timeouts.Call, ballot{
 		call:   func(int) *node.Call { return keys.interruptCall(q.Env) },
 		parse:  parseStatusVote,
 		enough: func(votes) bool { return false },

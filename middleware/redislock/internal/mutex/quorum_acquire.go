@@ -106,7 +106,7 @@ func (q *quorumBackend) acquireDecided(vs votes) bool {
 		return true
 	}
 	for member, v := range vs {
-		if v == nil && q.Members[member].Silence() < wire.StepTimeout {
+		if v == nil && q.Members[member].Silence() < q.Env.Timeouts.Step {
 			return false
 		}
 	}
@@ -134,7 +134,7 @@ func (a *attempt) agreeOnFence(ctx context.Context) (acquireResult, error) {
 				&a.token, lastFence, ls.fenceLifeMillis(), a.waiterToken, wire.Millis(tombstone))
 		}}
 	}
-	vs := q.poll(context.WithoutCancel(ctx), wire.CallTimeout, ballot{call: call, parse: parseStatusVote, enough: q.decided})
+	vs := q.poll(context.WithoutCancel(ctx), q.Env.Timeouts.Call, ballot{call: call, parse: parseStatusVote, enough: q.decided})
 	switch {
 	case !q.decided(vs):
 		return acquireResult{}, q.unavailable(vs)
@@ -177,7 +177,7 @@ func (a *attempt) rollBack(ctx context.Context) {
 		}
 		return true
 	}
-	a.quorum.poll(context.Background(), wire.CallTimeout, ballot{call: call, parse: parseReleaseVote, enough: enough, after: abandonOnFailure(ls, a.token)})
+	a.quorum.poll(context.Background(), a.quorum.Env.Timeouts.Call, ballot{call: call, parse: parseReleaseVote, enough: enough, after: abandonOnFailure(ls, a.token)})
 }
 
 // busyResult combines the votes of a failed attempt, and chooses how the call waits.

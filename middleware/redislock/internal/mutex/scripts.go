@@ -67,7 +67,7 @@ func (ls *lease) fenceLifeMillis() int64 { return wire.Millis(ls.TTL + time.Minu
 // entryLifeMillis is how long a waiter keeps its queue position without another acquire.
 // It matters when Redis cannot detect that the waiter's process has died.
 func (ls *lease) entryLifeMillis() int64 {
-	return wire.Millis(min(max(ls.TTL, 2*time.Second), time.Minute, max(time.Until(ls.deadline), 0)+wire.CallTimeout))
+	return wire.Millis(min(max(ls.TTL, 2*time.Second), time.Minute, max(time.Until(ls.deadline), 0)+ls.locker.env.Timeouts.Call))
 }
 
 func (ls *lease) waitedMicros() int64 { return time.Since(ls.arrived).Microseconds() }

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	"github.com/reqlock/reqlock/middleware/lock"
-	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
 )
 
 // sharedTry serves a call that does not wait. Calls that arrive before the command is
@@ -32,7 +31,7 @@ func (l *Locker) sharedTry(ctx context.Context, key string, o lock.Options) (*le
 
 // try sends one acquire, which neither joins nor overtakes the queue in Redis.
 func (ls *lease) try(ctx context.Context) error {
-	r, err := ls.locker.backend.acquire(ctx, ls, wire.CallTimeout)
+	r, err := ls.locker.backend.acquire(ctx, ls, ls.locker.env.Timeouts.Call)
 	switch {
 	case err != nil:
 	case r.code == granted:

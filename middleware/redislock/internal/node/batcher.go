@@ -59,7 +59,7 @@ type waiter struct {
 // Send sends c and stores the result in c. An error means that nothing was sent.
 //
 // maxWait, ctx and the circuit breaker end only the wait for a connection. A call that
-// has been sent runs to its end, which takes at most wire.CallTimeout plus the time of
+// has been sent runs to its end, which takes at most Timeouts.Call plus the time of
 // a restart check.
 func (srv *Server) Send(ctx context.Context, maxWait time.Duration, c *Call) (err error) {
 	c.Server, c.done = srv, nil
@@ -115,7 +115,7 @@ func (b *batcher) enqueue(c *Call) *waiter {
 	}
 	w, ok := b.waiters.Get().(*waiter)
 	if !ok {
-		w = &waiter{make(chan error, 1), time.NewTimer(wire.CallTimeout)}
+		w = &waiter{make(chan error, 1), time.NewTimer(b.server.env.Timeouts.Call)}
 	}
 	c.done, c.queued = w.done, b.queue.PushBack(c)
 	b.startSender()

@@ -88,9 +88,9 @@ func (b *Breaker) Close() {
 	b.running.Close()
 }
 
-// silentSince reports whether no reply has arrived since start, or for a StepTimeout.
+// silentSince reports whether no reply has arrived since start, or for a Timeouts.Step.
 func (b *Breaker) silentSince(start time.Time) bool {
-	return time.Since(b.lastReply.time()) >= min(time.Since(start), wire.StepTimeout)
+	return time.Since(b.lastReply.time()) >= min(time.Since(start), b.health.env.Timeouts.Step)
 }
 
 func (b *Breaker) startProbing() {

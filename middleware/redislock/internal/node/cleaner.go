@@ -72,7 +72,7 @@ func (cl *cleaner) nextBatch(failed []cleanup) (batch []cleanup) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	cl.pending = append(cl.pending, failed...)
-	if len(cl.pending) == 0 || !cl.closedAt.IsZero() && time.Since(cl.closedAt) > wire.StepTimeout {
+	if len(cl.pending) == 0 || !cl.closedAt.IsZero() && time.Since(cl.closedAt) > cl.server.env.Timeouts.Step {
 		cl.pending, cl.running = nil, false
 		return nil
 	}
@@ -88,7 +88,7 @@ func (cl *cleaner) send(batch []cleanup) (failed []cleanup) {
 	for i, task := range batch {
 		calls[i] = &Call{Key: task.key, Build: task.build}
 	}
-	srv.SendNow(context.Background(), wire.CallTimeout, calls)
+	srv.SendNow(context.Background(), cl.server.env.Timeouts.Call, calls)
 	for i, task := range batch {
 		next, err := srv, calls[i].Err
 		if err != nil && srv.cluster != nil {
@@ -103,7 +103,7 @@ func (cl *cleaner) send(batch []cleanup) (failed []cleanup) {
 	return failed
 }
 
-// close lets the cleaner start batches for one more StepTimeout, unless Redis fails
+// close lets the cleaner start batches for one more Timeouts.Step, unless Redis fails
 // first. Whatever remains in Redis expires by itself.
 func (cl *cleaner) close() {
 	cl.mu.Lock()

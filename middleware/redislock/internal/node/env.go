@@ -18,6 +18,7 @@ type Env struct {
 	Prefix   string          // prefix of all keys
 	Observe  lock.Observer
 	Grace    *time.Duration // grace period after a restart; nil means the longest TTL
+	Timeouts wire.Timeouts
 	Inboxes  inbox.Hub
 
 	// OnDataLoss is called when srv may have lost locks. A nil srv means any server.

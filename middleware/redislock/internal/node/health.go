@@ -135,7 +135,7 @@ func (h *Health) Silence() time.Duration { return time.Since(h.lastReply.time())
 func (h *Health) NextSilenceCheck() time.Time {
 	replied, checked := h.lastReply.time(), h.lastSilenceCheck.time()
 	if checked.After(replied) {
-		return checked.Add(wire.CallTimeout) // the running check must have its reply by then
+		return checked.Add(h.env.Timeouts.Call) // the running check must have its reply by then
 	}
 	return replied.Add(maxSilence)
 }

@@ -41,7 +41,7 @@ func newProber(srv *Server) *prober {
 func (p *prober) probe() error {
 	start := time.Now()
 	err := p.send()
-	if wire.IsUnreachable(err) && time.Since(start) < retryWindow {
+	if wire.IsUnreachable(err) && time.Since(start) < p.server.retryWindow() {
 		err = p.send() // a single connection may have been closed
 	}
 	switch {
@@ -61,7 +61,7 @@ func (p *prober) probe() error {
 func (p *prober) send() error {
 	p.connected.Store(false)
 	c := &Call{Build: func(*Call) wire.Command { return probeScript.Command() }}
-	p.server.exec(p.client, wire.CallTimeout, []*Call{c})
+	p.server.exec(p.client, p.server.env.Timeouts.Call, []*Call{c})
 	if c.Outcome.Replied() {
 		p.server.Breaker.RecordReply()
 	}

@@ -79,15 +79,15 @@ func (srv *Server) CheckRestart(timeout time.Duration) error {
 // failures, because the pool may hold more connections that the server has closed.
 func (srv *Server) sharedRestartCheck() <-chan singleflight.Result {
 	return srv.restarts.checking.DoChan("", func() (any, error) {
-		ctx, cancel := context.WithTimeout(context.WithValue(context.Background(), checkingKey{}, true), wire.CallTimeout)
+		ctx, cancel := context.WithTimeout(context.WithValue(context.Background(), checkingKey{}, true), srv.env.Timeouts.Call)
 		defer cancel()
-		for start := time.Now(); ; {
+		for start, attempts := time.Now(), 1; ; attempts++ {
 			closed := srv.Endpoint.ClosedCount()
 			_, err := srv.inspect(ctx, srv.restarts.client)
 			if err == nil {
 				srv.restarts.checkedAt.Store(closed)
 			}
-			if err == nil || wire.Is[redisconn.DialError](err) || time.Since(start) > retryWindow {
+			if err == nil || wire.Is[redisconn.DialError](err) || time.Since(start) > srv.retryWindow() || attempts == maxAttempts {
 				return nil, err
 			}
 		}

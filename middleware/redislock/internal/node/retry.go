@@ -8,13 +8,16 @@ import (
 )
 
 const (
-	// retryWindow is the time within which a failure counts as quick and is retried.
-	retryWindow = wire.StepTimeout / 2
+	// maxAttempts ends the retries of a constant failure early if the timeout is long.
+	maxAttempts = 128
 
 	// After the immediate attempts, a pause keeps a constant failure from spinning.
 	immediateAttempts = 5
 	retryPause        = 2 * time.Millisecond
 )
+
+// retryWindow returns the time within which a failure counts as quick and is retried.
+func (srv *Server) retryWindow() time.Duration { return srv.env.Timeouts.Step / 2 }
 
 // send completes the calls, and retries those that fail quickly.
 //
@@ -24,16 +27,16 @@ const (
 // ends the retries when it has been repeated twice.
 func (b *batcher) send(calls []*Call) {
 	start := time.Now()
-	calls, outcome, unreachable := b.attempt(wire.CallTimeout, calls)
+	calls, outcome, unreachable := b.attempt(b.server.env.Timeouts.Call, calls)
 	for attempts, repeats := 1, 0; len(calls) > 0 && repeats < 2; attempts++ {
 		if attempts >= immediateAttempts {
 			time.Sleep(retryPause)
 		}
 		elapsed, previous := time.Since(start), outcome
-		if elapsed > retryWindow {
+		if elapsed > b.server.retryWindow() || attempts == maxAttempts {
 			break
 		}
-		calls, outcome, unreachable = b.attempt(wire.CallTimeout-elapsed, calls)
+		calls, outcome, unreachable = b.attempt(b.server.env.Timeouts.Call-elapsed, calls)
 		if outcome == previous && outcome != wire.Unknown && outcome != wire.Stale {
 			repeats++
 		}
@@ -75,7 +78,7 @@ func (b *batcher) attempt(timeout time.Duration, calls []*Call) (retry []*Call, 
 
 // prepare runs the restart check if op needs it, and returns the time that is left
 // for the command. A server that has just replied, however slowly, gets at least one
-// StepTimeout. After the first check it gets the whole timeout, because connections
+// Timeouts.Step. After the first check it gets the whole timeout, because connections
 // must still be opened.
 func (b *batcher) prepare(op Op, timeout time.Duration) (time.Duration, error) {
 	if op != OpAcquire && op != OpInterrupt {
@@ -85,5 +88,5 @@ func (b *batcher) prepare(op Op, timeout time.Duration) (time.Duration, error) {
 	if err := b.server.CheckRestart(timeout); err != nil || first {
 		return timeout, err
 	}
-	return max(timeout-time.Since(start), min(timeout, wire.StepTimeout)), nil
+	return max(timeout-time.Since(start), min(timeout, b.server.env.Timeouts.Step)), nil
 }

@@ -116,7 +116,7 @@ func (srv *Server) Start() {
 
 func (srv *Server) warmUp(send func(context.Context) error) {
 	srv.running.Go(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), wire.CallTimeout)
+		ctx, cancel := context.WithTimeout(context.Background(), srv.env.Timeouts.Call)
 		defer cancel()
 		if err := send(ctx); err == nil {
 			srv.lastReply.touch()

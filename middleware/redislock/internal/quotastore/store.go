@@ -113,7 +113,7 @@ func (s store) update(ctx context.Context, op node.Op, subject string, build nod
 func (s store) do(ctx context.Context, op node.Op, subject string, build node.BuildFunc) (*node.Call, error) {
 	router := s.routerFor(subject)
 	c := &node.Call{Op: op, Key: wire.Key(router.Env.Prefix, subject, ":quota"), Build: build}
-	return c, router.Do(ctx, wire.CallTimeout, c)
+	return c, router.Do(ctx, router.Env.Timeouts.Call, c)
 }
 
 // command puts the keys and an empty time, which selects the server's clock, before args.

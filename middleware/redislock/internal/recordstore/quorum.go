@@ -9,7 +9,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/records"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/node"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/route"
-	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
 )
 
 // stragglerWait is how long slow members may still reply after a majority has decided.
@@ -25,7 +24,7 @@ type quorumStore struct{ quorum *route.Quorum }
 // whether accept is true for a majority. It is an error if no majority replies.
 func (s quorumStore) do(ctx context.Context, op node.Op, id records.ID, build node.BuildFunc, accept func(reply any) bool) (replies []any, accepted bool, err error) {
 	q, key := s.quorum, recordKey(s.quorum.Env, id)
-	results, n := q.Broadcast(ctx, wire.CallTimeout, func(int) *node.Call { return &node.Call{Op: op, Key: key, Build: build} }, nil)
+	results, n := q.Broadcast(ctx, q.Env.Timeouts.Call, func(int) *node.Call { return &node.Call{Op: op, Key: key, Build: build} }, nil)
 	var timeout <-chan time.Time
 	for yes := 0; n > 0; n-- {
 		select {
@@ -91,7 +90,7 @@ func (s quorumStore) Write(ctx context.Context, id records.ID, fence uint64, dat
 }
 
 func (s quorumStore) Drop(ctx context.Context, id records.ID, fence uint64) error {
-	_, _, err := s.do(ctx, node.OpDropRecord, id, dropCommand(fence), anyReply)
+	_, _, err := s.do(ctx, node.OpDropRecord, id, dropCommand(s.quorum.Env, fence), anyReply)
 	return err
 }
 

@@ -36,7 +36,7 @@ type store struct{ router *route.Router }
 
 func (s store) do(ctx context.Context, op node.Op, id records.ID, build node.BuildFunc) (any, error) {
 	c := &node.Call{Op: op, Key: recordKey(s.router.Env, id), Build: build}
-	err := s.router.Do(ctx, wire.CallTimeout, c)
+	err := s.router.Do(ctx, s.router.Env.Timeouts.Call, c)
 	return c.Reply, err
 }
 
@@ -65,7 +65,7 @@ func (s store) Write(ctx context.Context, id records.ID, fence uint64, data stri
 }
 
 func (s store) Drop(ctx context.Context, id records.ID, fence uint64) error {
-	_, err := s.do(ctx, node.OpDropRecord, id, dropCommand(fence))
+	_, err := s.do(ctx, node.OpDropRecord, id, dropCommand(s.router.Env, fence))
 	return err
 }
 
@@ -85,9 +85,9 @@ func writeCommand(fence uint64, value string, keep time.Duration) node.BuildFunc
 	return func(c *node.Call) wire.Command { return writeScript.Command(c.Key, fence, value, wire.Millis(keep)) }
 }
 
-func dropCommand(fence uint64) node.BuildFunc {
+func dropCommand(env *node.Env, fence uint64) node.BuildFunc {
 	return func(c *node.Call) wire.Command {
-		return dropScript.Command(c.Key, fence, wire.Millis(wire.MaxCommandDelay))
+		return dropScript.Command(c.Key, fence, wire.Millis(env.Timeouts.Transit))
 	}
 }
 

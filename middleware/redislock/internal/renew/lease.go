@@ -5,8 +5,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"time"
-
-	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
 )
 
 // A Status describes who has a lock, from the view of one token.
@@ -56,8 +54,8 @@ func (st *State) pending() bool   { return st.readyIndex != 0 || st.sending != n
 
 // renewalTimeout leaves a lease time for a second attempt on another connection, but
 // always allows for a dial and a round trip.
-func (st *State) renewalTimeout() time.Duration {
-	return min(wire.CallTimeout, max(time.Until(st.Until)*2/3, 3*st.RoundTrip))
+func (st *State) renewalTimeout(limit time.Duration) time.Duration {
+	return min(limit, max(time.Until(st.Until)*2/3, 3*st.RoundTrip))
 }
 
 // A leaseHeap is a min-heap for container/heap.

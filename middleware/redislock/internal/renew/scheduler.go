@@ -34,6 +34,8 @@ type Config[L Lease] struct {
 	Extend func(srv *node.Server, batch []L, timeout time.Duration) []Status
 	// OnLost receives the leases, possibly none, that the scheduler has just given up.
 	OnLost func([]L)
+	// Timeout is the longest timeout that Extend receives.
+	Timeout time.Duration
 }
 
 // A Scheduler keeps leases alive. Its methods can be called concurrently.
@@ -195,7 +197,7 @@ func (s *Scheduler[L]) send(srv *node.Server) {
 	for batch := s.nextBatch(srv); len(batch) > 0; batch = s.nextBatch(srv) {
 		sent := time.Now()
 		var lost []L
-		for i, status := range s.config.Extend(srv, batch, batch[0].state().renewalTimeout()) {
+		for i, status := range s.config.Extend(srv, batch, batch[0].state().renewalTimeout(s.config.Timeout)) {
 			if s.finishRenewal(batch[i].state(), sent, status) {
 				lost = append(lost, batch[i])
 			}
@@ -248,7 +250,7 @@ func (s *Scheduler[L]) finishRenewal(st *State, sent time.Time, status Status) (
 		s.unschedule(st)
 		return true
 	case status == Unknown: // retry until the lease expires
-		s.reschedule(st, time.Now().Add(lockcore.Jitter(min(st.TTL/10, wire.StepTimeout))))
+		s.reschedule(st, time.Now().Add(lockcore.Jitter(min(st.TTL/10, async.MaxBackoff))))
 	default:
 		s.reschedule(st, st.NextRenewal(sent))
 	}

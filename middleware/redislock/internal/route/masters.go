@@ -14,7 +14,7 @@ func (s single) Masters(context.Context) ([]*node.Server, error) {
 }
 
 func (c *cluster) Masters(ctx context.Context) (masters []*node.Server, err error) {
-	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+	ctx, cancel := context.WithTimeout(ctx, refreshSteps*c.env.Timeouts.Step)
 	defer cancel()
 	var mu sync.Mutex
 	err = c.slots.ForEachMaster(ctx, func(_ context.Context, client *redis.Client) error {

@@ -31,7 +31,7 @@ func NewQuorum(env *node.Env, clients []*redis.Client) *Quorum {
 	q := &Quorum{Env: env, Majority: len(clients)/2 + 1, Outage: async.NewFlag()}
 	for _, client := range clients {
 		name := fmt.Sprintf("redis at %s, one of %d masters", client.Options().Addr, len(clients))
-		srv := node.NewServer(env, name, redisconn.FromClient(client), nil)
+		srv := node.NewServer(env, name, redisconn.FromClient(client, env.Timeouts.Step), nil)
 		srv.Breaker.OnOutageChange = q.updateOutage
 		q.Members = append(q.Members, srv)
 		q.Routers = append(q.Routers, &Router{Topology: single{srv}, Env: env})

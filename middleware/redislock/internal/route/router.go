@@ -19,7 +19,7 @@ const RedirectPause = 50 * time.Millisecond
 
 // A Topology maps Redis keys to servers.
 type Topology interface {
-	// Locate returns the server of key. It blocks for at most wire.CallTimeout, and not
+	// Locate returns the server of key. It blocks for at most Timeouts.Call, and not
 	// at all after its first success.
 	Locate(ctx context.Context, key string) (*node.Server, error)
 
@@ -50,7 +50,7 @@ func NewSingle(env *node.Env, client *redis.Client) *Router {
 	if redisconn.UsesSentinel(client.Options()) {
 		name = "redis master by Sentinel"
 	}
-	return &Router{Topology: single{node.NewServer(env, name, redisconn.FromClient(client), nil)}, Env: env}
+	return &Router{Topology: single{node.NewServer(env, name, redisconn.FromClient(client, env.Timeouts.Step), nil)}, Env: env}
 }
 
 // Do sends c and reports the result to the server's Health. ctx and maxWait work as in
@@ -76,13 +76,13 @@ func (r *Router) Do(ctx context.Context, maxWait time.Duration, c *node.Call) er
 	return err
 }
 
-// send follows redirects, and waits for a migrating slot, within wire.CallTimeout.
+// send follows redirects, and waits for a migrating slot, within Timeouts.Call.
 func (r *Router) send(ctx context.Context, maxWait time.Duration, c *node.Call) error {
 	start := time.Now()
 	srv, err := r.Locate(ctx, c.Key)
 	for redirects := 0; err == nil; redirects++ {
 		err = srv.Send(ctx, maxWait, c)
-		if err != nil || c.Outcome != wire.Redirected || !r.IsCluster || time.Since(start) > wire.CallTimeout-2*RedirectPause {
+		if err != nil || c.Outcome != wire.Redirected || !r.IsCluster || time.Since(start) > r.Env.Timeouts.Call*7/8 {
 			break
 		}
 		if srv = r.Next(c.Key, srv, c.Err); redirects > 0 || srv == c.Server {

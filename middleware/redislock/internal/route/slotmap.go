@@ -16,7 +16,7 @@ import (
 const (
 	refreshInterval = 10 * time.Second       // between refreshes while nothing fails
 	minRefreshPause = 100 * time.Millisecond // between refreshes however much fails
-	refreshTimeout  = 5 * time.Second        // each silent node uses one StepTimeout of it
+	refreshSteps    = 10                     // timeouts per refresh; each silent node uses one
 	masterRetention = time.Minute            // until an unused master without slots is closed
 )
 
@@ -52,12 +52,12 @@ func (c *cluster) ensureLoaded(ctx context.Context) error {
 	return wire.Unavailable(err)
 }
 
-// load waits at most wire.CallTimeout for a fetch that concurrent callers share.
+// load waits at most Timeouts.Call for a fetch that concurrent callers share.
 func (c *cluster) load(ctx context.Context) error {
 	select {
 	case result := <-c.loading.DoChan("", func() (any, error) { return nil, c.fetch() }):
 		return result.Err
-	case <-time.After(wire.CallTimeout):
+	case <-time.After(c.env.Timeouts.Call):
 		return context.DeadlineExceeded
 	case <-ctx.Done():
 		return context.Cause(ctx)
@@ -71,7 +71,7 @@ func (c *cluster) fetch() error {
 		return wire.ErrClosed
 	}
 	defer c.running.Leave()
-	ctx, cancel := context.WithTimeout(c.env.Lifetime, refreshTimeout)
+	ctx, cancel := context.WithTimeout(c.env.Lifetime, refreshSteps*c.env.Timeouts.Step)
 	defer cancel()
 	var mu sync.Mutex
 	var addrs []string

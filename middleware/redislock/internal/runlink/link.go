@@ -58,7 +58,7 @@ func (l *link) Send(ctx context.Context, m runs.Message) error {
 		return errNoAddress
 	}
 	var subscribers int64
-	err := l.newStream(m.Key, m.Run).do(ctx, wire.StepTimeout, func(ctx context.Context, srv *node.Server) (err error) {
+	err := l.newStream(m.Key, m.Run).do(ctx, l.router.Env.Timeouts.Step, func(ctx context.Context, srv *node.Server) (err error) {
 		subscribers, err = srv.StreamWriter.Publish(ctx, l.hub.Prefix+address, m.Run+" "+m.Text).Result()
 		return err
 	})

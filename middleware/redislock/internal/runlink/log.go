@@ -42,7 +42,7 @@ func (s logStore) keys(id runs.LogID) (latest, stream, marker string) {
 
 func (s logStore) do(ctx context.Context, op node.Op, key string, build node.BuildFunc) (*node.Call, error) {
 	c := &node.Call{Op: op, Key: key, Build: build}
-	return c, s.router.Do(ctx, maxQueueWait, c)
+	return c, s.router.Do(ctx, max(maxQueueWait, s.router.Env.Timeouts.Call), c)
 }
 
 func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (read bool, err error) {

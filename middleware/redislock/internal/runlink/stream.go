@@ -27,7 +27,7 @@ type stream struct {
 func entryID(number uint64) string { return strconv.FormatUint(number, 10) + "-0" }
 
 func (s *stream) Append(ctx context.Context, entries []runs.Entry, from uint64, life time.Duration) error {
-	return s.do(ctx, wire.StepTimeout, func(ctx context.Context, srv *node.Server) error {
+	return s.do(ctx, s.router.Env.Timeouts.Step, func(ctx context.Context, srv *node.Server) error {
 		cmds, _ := srv.StreamWriter.Pipelined(ctx, func(p redis.Pipeliner) error {
 			for i, e := range entries {
 				add := redis.XAddArgs{Stream: s.key, ID: entryID(e.Number), Values: []any{"", e.Data}}
@@ -51,7 +51,7 @@ func (s *stream) Append(ctx context.Context, entries []runs.Entry, from uint64, 
 
 func (s *stream) Read(ctx context.Context, after uint64, wait time.Duration) (entries []runs.Entry, err error) {
 	var reply []redis.XStream
-	err = s.do(ctx, wait+wire.StepTimeout, func(ctx context.Context, srv *node.Server) (err error) {
+	err = s.do(ctx, wait+s.router.Env.Timeouts.Step, func(ctx context.Context, srv *node.Server) (err error) {
 		reply, err = srv.StreamReader.XRead(ctx, &redis.XReadArgs{Streams: []string{s.key, entryID(after)}, Count: 256, Block: wait}).Result()
 		if errors.Is(err, redis.Nil) {
 			return nil

@@ -7,22 +7,9 @@ import (
 	"encoding/hex"
 	"strings"
 	"time"
-
-	"github.com/reqlock/reqlock/internal/redisconn"
 )
 
 const (
-	// StepTimeout bounds one step of a call: the dial, the handshake or the command.
-	StepTimeout = redisconn.StepTimeout
-
-	// CallTimeout bounds all steps and retries of a call together. It leaves time to
-	// connect to a server that takes 300 ms per command.
-	CallTimeout = 800 * time.Millisecond
-
-	// MaxCommandDelay is how long an abandoned command is assumed to stay in transit.
-	// Tombstones must last at least this long.
-	MaxCommandDelay = 10 * time.Second
-
 	// MaxBatch is the largest number of commands in one round trip.
 	MaxBatch = 128
 
