@@ -34,12 +34,12 @@ func startBackend(w *workers, db *database, c config) *backend {
 		table:      table,
 		listener:   newListener(db),
 		scans:      semaphore.NewWeighted(1),
-		acquires:   startBatcher(w, 0, table.acquire),
-		reads:      startBatcher(w, 0, table.read),
-		extends:    startBatcher(w, renewalPause, table.extend),
-		releases:   startBatcher(w, 0, table.updater(releaseSQL)),
-		contends:   startBatcher(w, 0, table.updater(contendSQL)),
-		interrupts: startBatcher(w, 0, table.updater(interruptSQL)),
+		acquires:   startBatcher(w, c.timeout, 0, table.acquire),
+		reads:      startBatcher(w, c.timeout, 0, table.read),
+		extends:    startBatcher(w, c.timeout, renewalPause, table.extend),
+		releases:   startBatcher(w, c.timeout, 0, table.updater(releaseSQL)),
+		contends:   startBatcher(w, c.timeout, 0, table.updater(contendSQL)),
+		interrupts: startBatcher(w, c.timeout, 0, table.updater(interruptSQL)),
 	}
 	w.start(b.listener.run)
 	w.start(func(ctx context.Context) { sweepPeriodically(ctx, b.expireLeases) })

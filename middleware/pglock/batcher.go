@@ -16,6 +16,7 @@ const maxBatch = 256
 // the next statement and its commit.
 type batcher[R any] struct {
 	execute func(context.Context, []lockcore.Claim) (R, error)
+	timeout time.Duration
 	calls   chan *call[R]
 	stopped <-chan struct{}
 }
@@ -30,8 +31,8 @@ type call[R any] struct {
 }
 
 // startBatcher returns a batcher that pauses for the given time after each batch.
-func startBatcher[R any](w *workers, pause time.Duration, execute func(context.Context, []lockcore.Claim) (R, error)) *batcher[R] {
-	b := &batcher[R]{execute: execute, calls: make(chan *call[R], maxBatch), stopped: w.lifetime.Done()}
+func startBatcher[R any](w *workers, timeout, pause time.Duration, execute func(context.Context, []lockcore.Claim) (R, error)) *batcher[R] {
+	b := &batcher[R]{execute: execute, timeout: timeout, calls: make(chan *call[R], maxBatch), stopped: w.lifetime.Done()}
 	w.start(func(ctx context.Context) {
 		for {
 			select {
@@ -76,7 +77,7 @@ func (b *batcher[R]) runBatch(ctx context.Context, first *call[R]) {
 	for i, c := range batch {
 		claims[i] = c.claim
 	}
-	ctx, cancel := context.WithTimeout(ctx, lockcore.CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, b.timeout)
 	defer cancel()
 	result, err := b.execute(ctx, claims)
 	for _, c := range batch {

@@ -13,7 +13,6 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/reqlock/reqlock/internal/lockcore"
-	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // connectTimeout applies if the application sets none. An attempt to connect continues
@@ -38,13 +37,14 @@ type statement struct{ settings, sql string }
 
 // A database is a private connection pool with a circuit breaker.
 type database struct {
-	name   string
-	pool   *pgxpool.Pool
-	health *lockcore.Health
+	name    string
+	pool    *pgxpool.Pool
+	timeout time.Duration
+	health  *lockcore.Health
 }
 
 // newDatabase returns a database that connects in the same way as the application's pool.
-func newDatabase(application *pgxpool.Pool, size int32, observer lock.Observer) (*database, error) {
+func newDatabase(application *pgxpool.Pool, size int32, options config) (*database, error) {
 	c := application.Config()
 	c.MaxConns, c.MinConns, c.MinIdleConns = size, 0, 0
 	c.ConnConfig.ConnectTimeout = cmp.Or(c.ConnConfig.ConnectTimeout, connectTimeout)
@@ -63,8 +63,8 @@ func newDatabase(application *pgxpool.Pool, size int32, observer lock.Observer) 
 	if err != nil {
 		return nil, fmt.Errorf("pglock: %w", err)
 	}
-	db := &database{name: fmt.Sprintf("PostgreSQL at %s:%d", c.ConnConfig.Host, c.ConnConfig.Port), pool: pool}
-	db.health = lockcore.NewHealth(db.name, observer, lockcore.CallTimeout, db.probe)
+	db := &database{name: fmt.Sprintf("PostgreSQL at %s:%d", c.ConnConfig.Host, c.ConnConfig.Port), pool: pool, timeout: options.timeout}
+	db.health = lockcore.NewHealth(db.name, options.observer, db.timeout, db.probe)
 	return db, nil
 }
 

@@ -49,7 +49,7 @@ func (b *backend) Holders(ctx context.Context, keys []string) (map[string]listin
 	for i, key := range keys {
 		claims[i].Key = key
 	}
-	ctx, cancel := context.WithTimeout(ctx, lockcore.CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, b.config.timeout)
 	defer cancel()
 	held, err := b.table.read(ctx, claims)
 	if err != nil {

@@ -22,12 +22,14 @@ type Option func(*config) error
 type config struct {
 	schema   string // empty if search_path decides
 	backoff  lockcore.Backoff
+	timeout  time.Duration
 	observer lock.Observer
 }
 
 func newConfig(opts []Option) (config, error) {
 	c := config{
 		backoff:  lockcore.Backoff{Min: 10 * time.Millisecond, Max: 200 * time.Millisecond},
+		timeout:  lockcore.CallTimeout,
 		observer: lock.LogTo(nil),
 	}
 	var errs []error
@@ -72,6 +74,16 @@ func WithBackoff(min, max time.Duration) Option {
 		}
 		c.backoff = lockcore.Backoff{Min: min, Max: max}
 		return nil
+	}
+}
+
+// WithTimeout sets how long one call of a [Locker] or a [Store] waits for PostgreSQL before
+// it returns [lock.ErrUnavailable]. The default is 750 ms. A longer timeout suits a distant
+// server or a busy machine, but an outage is then detected later.
+func WithTimeout(d time.Duration) Option {
+	return func(c *config) error {
+		c.timeout = d
+		return lockcore.CheckTimeout("pglock", d)
 	}
 }
 

@@ -47,7 +47,7 @@ var _ lock.Locker = (*Locker)(nil)
 // pool's configuration, including BeforeConnect, AfterConnect and BeforeClose.
 //
 // New does not wait for a connection. If PostgreSQL is unreachable or the tables are
-// missing, Acquire returns [lock.ErrUnavailable] within a second. The error of New lists
+// missing, Acquire returns [lock.ErrUnavailable] within [WithTimeout]. The error of New lists
 // all invalid arguments.
 func New(pool *pgxpool.Pool, opts ...Option) (*Locker, error) {
 	c, err := newConfig(opts)
@@ -57,13 +57,13 @@ func New(pool *pgxpool.Pool, opts ...Option) (*Locker, error) {
 	if err != nil {
 		return nil, err
 	}
-	db, err := newDatabase(pool, lockConns, c.observer)
+	db, err := newDatabase(pool, lockConns, c)
 	if err != nil {
 		return nil, err
 	}
 	l := &Locker{db: db, workers: newWorkers()}
 	l.backend = startBackend(l.workers, db, c)
-	l.core = lockcore.New(l.backend, lockcore.Config{Name: "pglock", Observer: c.observer, Yield: yield})
+	l.core = lockcore.New(l.backend, lockcore.Config{Name: "pglock", Observer: c.observer, Timeout: c.timeout, Yield: yield})
 	return l, nil
 }
 

@@ -17,9 +17,6 @@ import (
 const (
 	storeConns = 4
 
-	// storeTimeout limits the wait for a connection, and then the statements of one call.
-	storeTimeout = time.Second
-
 	// maxFailedDrops limits the drops that wait for a retry. Further claims stay until they expire.
 	maxFailedDrops = 1024
 	dropRetryPause = 250 * time.Millisecond
@@ -28,7 +25,7 @@ const (
 var (
 	errClaimRefused = errors.New("the claim was dropped")
 	errStoreBusy    = fmt.Errorf("pglock: %w: all connections of the Store are in use", lock.ErrBusy)
-	errStoreSilent  = fmt.Errorf("pglock: %w: no call of the Store has succeeded for %v", lock.ErrUnavailable, storeTimeout)
+	errStoreSilent  = fmt.Errorf("pglock: %w: no call of the Store has succeeded in time", lock.ErrUnavailable)
 )
 
 // A Store keeps the records of package replay in PostgreSQL. Create one per process, and
@@ -54,7 +51,7 @@ type failedDrop struct {
 // connections of its own and does not wait for them, so handlers that exhaust the pool
 // cannot prevent a response from being recorded.
 //
-// Only [WithSchema] and [WithObserver] apply. If the guard uses a [Locker], both must have
+// Only [WithSchema], [WithTimeout] and [WithObserver] apply. If the guard uses a [Locker], both must have
 // the same schema.
 func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 	c, err := newConfig(opts)
@@ -64,7 +61,7 @@ func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
-	db, err := newDatabase(pool, storeConns, c.observer)
+	db, err := newDatabase(pool, storeConns, c)
 	if err != nil {
 		return nil, err
 	}
@@ -143,7 +140,7 @@ func (s *Store) call(ctx context.Context, f func(context.Context) error) error {
 	select {
 	case s.slots <- struct{}{}:
 		defer func() { <-s.slots }()
-	case <-time.After(storeTimeout):
+	case <-time.After(s.table.db.timeout):
 		if s.replies.Load() == replies {
 			return errStoreSilent
 		}
@@ -152,7 +149,7 @@ func (s *Store) call(ctx context.Context, f func(context.Context) error) error {
 		return context.Cause(ctx)
 	}
 	// pgx closes the connection of a cancelled statement.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), storeTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.table.db.timeout)
 	defer cancel()
 	switch err := f(ctx); {
 	case err == nil:

@@ -13,6 +13,7 @@ import (
 
 	"github.com/go-zookeeper/zk"
 
+	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -24,6 +25,7 @@ type config struct {
 	servers        []string
 	root           string
 	sessionTimeout time.Duration
+	timeout        time.Duration
 	identities     []identity
 	acl            []zk.ACL
 	dial           func(ctx context.Context, network, addr string) (net.Conn, error)
@@ -40,6 +42,7 @@ func newConfig(servers []string, opts []Option) (config, error) {
 		servers:        zk.FormatServers(servers),
 		root:           "/reqlock",
 		sessionTimeout: lock.DefaultTTL,
+		timeout:        lockcore.CallTimeout,
 		dial:           new(net.Dialer).DialContext,
 		observer:       lock.LogTo(nil),
 	}
@@ -141,6 +144,17 @@ func WithDialer(dial func(ctx context.Context, network, addr string) (net.Conn, 
 		}
 		c.dial = dial
 		return nil
+	}
+}
+
+// WithTimeout sets how long one call waits for ZooKeeper before it returns
+// [lock.ErrUnavailable]. The default is 750 ms. A longer timeout suits a distant
+// ensemble or a busy machine, but the Locker then detects an outage later. It does
+// not lengthen a lease: see [WithSessionTimeout].
+func WithTimeout(d time.Duration) Option {
+	return func(c *config) error {
+		c.timeout = d
+		return lockcore.CheckTimeout("zklock", d)
 	}
 }
 

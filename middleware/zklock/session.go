@@ -39,7 +39,7 @@ func newSession(c config) *session {
 	s := &session{config: c, name: "ZooKeeper at " + strings.Join(c.servers, ",")}
 	s.lifetime, s.stop = context.WithCancel(context.Background())
 	s.client.Store(newClient(c))
-	s.health = lockcore.NewHealth(s.name, c.observer, lockcore.CallTimeout, func(ctx context.Context) error { return s.run(ctx, s.barrier) })
+	s.health = lockcore.NewHealth(s.name, c.observer, c.timeout, func(ctx context.Context) error { return s.run(ctx, s.barrier) })
 	s.beating.Go(s.heartbeat)
 	return s
 }
@@ -63,9 +63,9 @@ func (s *session) do(ctx context.Context, op operation) error {
 	return err
 }
 
-// run waits for op until ctx is done, but at most for lockcore.CallTimeout.
+// run waits for op until ctx is done, but at most for the time of [WithTimeout].
 func (s *session) run(ctx context.Context, op operation) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, lockcore.CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.config.timeout)
 	defer cancel()
 	result := make(chan error, 1)
 	go s.repeat(ctx, op, result)

@@ -44,7 +44,7 @@ func New(servers []string, opts ...Option) (*Locker, error) {
 		return nil, err
 	}
 	b := newBackend(c)
-	return &Locker{core: lockcore.New(b, lockcore.Config{Name: "zklock", Observer: c.observer}), backend: b}, nil
+	return &Locker{core: lockcore.New(b, lockcore.Config{Name: "zklock", Observer: c.observer, Timeout: c.timeout}), backend: b}, nil
 }
 
 // Acquire implements [lock.Locker]. It returns a [lock.BusyError] only if a
