@@ -1,0 +1,166 @@
+// Package pending repeats failed writes in the background, so that the result and the charge
+// of a finished handler reach their store after an outage.
+package pending
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/lockcore"
+)
+
+const (
+	retryTime = 10 * time.Minute // time after which a write is given up
+	closeWait = 3 * time.Second  // time for which Close lets the retries continue
+	maxPause  = 200 * time.Millisecond
+
+	maxWrites, maxBytes           = 100_000, 128 << 20 // limits of a Queue
+	maxBatchWrites, maxBatchBytes = 128, 1 << 20       // limits of the concurrent attempts
+)
+
+var (
+	errFull   = errors.New("too many writes are waiting for the store")
+	errClosed = errors.New("the store was closed")
+)
+
+// A Write is a call to a store that has failed once.
+type Write struct {
+	Size int          // bytes that the Write keeps in memory
+	Try  func() error // one attempt; must take a bounded time and be safe to repeat
+	Done func(error)  // called once, with nil after a success, or with the reason for giving up
+
+	deadline time.Time
+}
+
+// A Queue repeats the failed writes of one store. Its goroutine exists only while writes are
+// pending. The zero value is ready to use, and all methods are safe for concurrent use.
+type Queue struct {
+	worker sync.WaitGroup
+
+	mu            sync.Mutex
+	waiting       []*Write
+	writes, bytes int // totals of the waiting and the running writes
+	running       bool
+	stopAt        time.Time // end of all retries; zero until Close
+}
+
+// Add repeats w until it succeeds or its time is up. If the Queue is full or closed, Add gives
+// up immediately.
+func (q *Queue) Add(w Write) {
+	w.deadline = time.Now().Add(retryTime)
+	if err := q.push(&w); err != nil {
+		w.Done(err)
+	}
+}
+
+func (q *Queue) push(w *Write) error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	switch {
+	case !q.stopAt.IsZero():
+		return errClosed
+	case q.writes >= maxWrites || q.bytes >= maxBytes:
+		return errFull
+	}
+	q.waiting, q.writes, q.bytes = append(q.waiting, w), q.writes+1, q.bytes+w.Size
+	if !q.running {
+		q.running = true
+		q.worker.Go(q.run)
+	}
+	return nil
+}
+
+// Backlogged reports whether new work must be rejected. That starts at a quarter of the limits,
+// which leaves room for the writes of handlers that are already running.
+func (q *Queue) Backlogged() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.writes >= maxWrites/4 || q.bytes >= maxBytes/4
+}
+
+// Close continues the retries for up to three seconds, and then gives up the remaining writes.
+// Call it before the store closes its connections.
+func (q *Queue) Close() {
+	q.mu.Lock()
+	if q.stopAt.IsZero() {
+		q.stopAt = time.Now().Add(closeWait)
+	}
+	q.mu.Unlock()
+	q.worker.Wait()
+}
+
+// run pauses only after a batch without any success, so a backlog drains at full speed.
+func (q *Queue) run() {
+	for batch, stopped := q.nextBatch(); len(batch) > 0; batch, stopped = q.nextBatch() {
+		finished := make([]bool, len(batch))
+		var attempts sync.WaitGroup
+		for i, w := range batch {
+			attempts.Go(func() { finished[i] = q.attempt(w, stopped) })
+		}
+		attempts.Wait()
+		if !slices.Contains(finished, true) {
+			time.Sleep(lockcore.Jitter(maxPause))
+		}
+	}
+}
+
+// nextBatch takes writes from the front of the Queue. stopped reports that Close has waited
+// long enough.
+func (q *Queue) nextBatch() (batch []*Write, stopped bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for bytes := 0; len(q.waiting) > 0 && len(batch) < maxBatchWrites && bytes < maxBatchBytes; {
+		batch, bytes = append(batch, q.waiting[0]), bytes+q.waiting[0].Size
+		q.waiting[0], q.waiting = nil, q.waiting[1:]
+	}
+	q.running = len(batch) > 0
+	return batch, !q.stopAt.IsZero() && time.Now().After(q.stopAt)
+}
+
+// attempt tries w once, and reports whether w is finished. A failed write goes to the back of
+// the Queue, so that one unavailable shard does not block the writes to the others.
+func (q *Queue) attempt(w *Write, stopped bool) (finished bool) {
+	err := errClosed
+	if !stopped {
+		err = try(w)
+	}
+	finished = err == nil || stopped || time.Now().After(w.deadline)
+	q.mu.Lock()
+	if finished {
+		q.writes, q.bytes = q.writes-1, q.bytes-w.Size
+	} else {
+		q.waiting = append(q.waiting, w)
+	}
+	q.mu.Unlock()
+	if finished {
+		w.Done(err)
+	}
+	return finished
+}
+
+// try recovers, because a panic in an application's store would otherwise end the process.
+func try(w *Write) (err error) {
+	defer func() {
+		if p := recover(); p != nil {
+			err = fmt.Errorf("the store panicked: %v", p)
+		}
+	}()
+	return w.Try()
+}
+
+// An Owner is embedded in a store whose Close method closes its Queue. Embedding it under an
+// unexported alias adds nothing to the store's API.
+type Owner struct{ q Queue }
+
+func (o *Owner) queue() *Queue { return &o.q }
+
+// Of returns the Queue of a store that embeds an [Owner], and a new Queue for any other store.
+func Of(store any) *Queue {
+	if owner, ok := store.(interface{ queue() *Queue }); ok {
+		return owner.queue()
+	}
+	return new(Queue)
+}
