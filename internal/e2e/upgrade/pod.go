@@ -1,14 +1,15 @@
 // Command upgrade is the pod that the upgrade tests run in two versions: built
-// from the last release, and built from the current source. This file may use
-// only the released API.
+// from a release, and built from the current source. This file may use only the API
+// of the first release.
 //
-//	upgrade REDIS_ADDRESS WORK_URL
+//	upgrade SETUP SERVER_ADDRESS WORK_URL
 //
 // Each handler calls WORK_URL and relays the response. The test serves that URL,
 // so it sees every run of a handler and decides when the run ends.
 package main
 
 import (
+	"bufio"
 	"fmt"
 	"io"
 	"log"
@@ -34,58 +35,97 @@ const (
 	reservedTokens = 40 // per request
 )
 
+// setups add the routes of a pod that uses the server at addr. The files for later
+// releases add entries.
+var setups = map[string]func(p *pod, addr string){"redislock": (*pod).useRedislock}
+
+type pod struct {
+	mux     http.ServeMux
+	workURL string
+	locks   lock.Locker
+}
+
 func main() {
-	if len(os.Args) != 3 {
-		log.Fatal("usage: upgrade REDIS_ADDRESS WORK_URL")
+	if len(os.Args) != 4 || setups[os.Args[1]] == nil {
+		log.Fatal("usage: upgrade SETUP SERVER_ADDRESS WORK_URL")
 	}
-	locks, err := redislock.New(redis.NewClient(&redis.Options{Addr: os.Args[1]}))
-	if err != nil {
-		log.Fatal(err)
-	}
+	p := &pod{workURL: os.Args[3]}
+	setups[os.Args[1]](p, os.Args[2])
+	p.route("wait", p.relay, middleware.WithWait(time.Minute))
+	p.route("reject", p.relay, middleware.WithWait(0))
+	p.route("interrupt", p.relay, middleware.WithInterrupt(time.Minute))
+
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	fmt.Printf("listening on http://%s\n", listener.Addr())
+	log.Fatal(http.Serve(listener, &p.mux))
+}
+
+func (p *pod) useRedislock(addr string) {
+	locks := must(redislock.New(redisClient(addr)))
+	p.locks = locks
+	p.route("join", p.relay, middleware.WithJoin(join.New(locks)))
+	p.useRedisStore(locks)
+}
+
+func (p *pod) useRedisStore(store *redislock.Locker) {
 	limits := func(*http.Request) []quota.Limit {
 		return []quota.Limit{quota.Tokens(monthlyTokens, quota.PerMonth(nil))}
 	}
 	estimate := func(*http.Request, []byte) quota.Estimate { return quota.Estimate{Prompt: reservedTokens} }
-
-	mux := http.NewServeMux()
-	for route, option := range map[string]middleware.Option{
-		"wait":      middleware.WithWait(time.Minute),
-		"reject":    middleware.WithWait(0),
-		"interrupt": middleware.WithInterrupt(time.Minute),
-		"join":      middleware.WithJoin(join.New(locks)),
-		"replay":    middleware.WithReplay(replay.New(locks, time.Hour, replay.WithUnkeyed(time.Hour))),
-		"budget":    middleware.WithQuota(quota.New(locks, keyfuncs.Const("ann"), limits, quota.WithEstimate(estimate))),
-	} {
-		// The TTL outlasts the test, so an expiry cannot hide a failed release.
-		guard := httplock.New(locks, keyfuncs.PathValue("key"), middleware.WithTTL(5*time.Minute), option)
-		mux.Handle("POST /"+route+"/{key}", guard(relay(os.Args[2])))
-	}
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		log.Fatal(err)
-	}
-	fmt.Printf("listening on http://%s\n", listener.Addr())
-	log.Fatal(http.Serve(listener, mux))
+	p.route("budget", p.relay, middleware.WithQuota(quota.New(store, keyfuncs.Const("ann"), limits, quota.WithEstimate(estimate))))
+	p.route("replay", p.relay, middleware.WithReplay(replay.New(store, time.Hour, replay.WithUnkeyed(time.Hour))))
 }
 
-func relay(workURL string) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		req, err := http.NewRequestWithContext(r.Context(), http.MethodPost, workURL, nil)
-		if err != nil {
-			log.Fatal(err)
-		}
-		lease, _ := lock.From(r.Context())
-		req.Header.Set("Fence", fmt.Sprint(lease.Fence()))
-		resp, err := http.DefaultClient.Do(req)
-		if err != nil {
-			return // The request was interrupted, and the guard responds.
-		}
-		defer resp.Body.Close()
+func redisClient(addr string) *redis.Client { return redis.NewClient(&redis.Options{Addr: addr}) }
+
+// route guards handler at /name/{key}.
+func (p *pod) route(name string, handler http.HandlerFunc, option middleware.Option) *middleware.Guard {
+	// The TTL outlasts the test, so an expiry cannot hide a failed release.
+	guard := must(middleware.NewGuard(p.locks, keyfuncs.PathValue("key"), middleware.WithTTL(5*time.Minute), option))
+	p.mux.Handle("POST /"+name+"/{key}", httplock.Wrap(guard)(handler))
+	return guard
+}
+
+// relay responds with the body from the work URL: as an event stream if the query
+// has the parameter "stream", and otherwise as JSON.
+func (p *pod) relay(w http.ResponseWriter, r *http.Request) {
+	req := must(http.NewRequestWithContext(r.Context(), http.MethodPost, p.workURL, nil))
+	lease, _ := lock.From(r.Context())
+	req.Header.Set("Fence", fmt.Sprint(lease.Fence()))
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return // The request was interrupted, and the guard responds.
+	}
+	defer resp.Body.Close()
+	if r.URL.Query().Has("stream") {
+		err = copyEvents(w, resp.Body)
+	} else {
 		w.Header().Set("Content-Type", "application/json")
 		w.Header().Set("Location", "/orders/7")
 		w.WriteHeader(http.StatusCreated)
-		if _, err := io.Copy(w, resp.Body); err != nil {
-			panic(http.ErrAbortHandler)
+		_, err = io.Copy(w, resp.Body)
+	}
+	if err != nil {
+		panic(http.ErrAbortHandler)
+	}
+}
+
+// copyEvents sends each line of source as one event.
+func copyEvents(w http.ResponseWriter, source io.Reader) error {
+	w.Header().Set("Content-Type", "text/event-stream")
+	lines := bufio.NewScanner(source)
+	for lines.Scan() {
+		fmt.Fprintf(w, "data: %s\n\n", lines.Bytes())
+		if err := http.NewResponseController(w).Flush(); err != nil {
+			return err
 		}
 	}
+	return lines.Err()
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
-	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
 
 const (
@@ -30,9 +29,10 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// A service is two pods of different versions on one Redis.
+// A service is two pods of different versions on one server.
 type service struct {
-	redis         *redistest.Server
+	server
+	secondIsOld   bool
 	first, second string // URLs of the pods
 	runs          chan run
 }
@@ -40,7 +40,8 @@ type service struct {
 // A run is a handler that is waiting for its response body.
 type run struct {
 	fence uint64
-	body  chan<- string
+	part  chan<- string // text that does not end the body
+	body  chan<- string // the rest of the body
 }
 
 type request struct {
@@ -55,39 +56,54 @@ type response struct {
 	err    error
 }
 
-func startService(t *testing.T, firstBinary, secondBinary string) *service {
+func startService(t *testing.T, setup, firstBinary, secondBinary string) *service {
 	t.Helper()
-	s := &service{redis: redistest.Start(t), runs: make(chan run, 16)}
+	s := &service{server: startServer(t, setup), runs: make(chan run, 16)}
 	work := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fence, err := strconv.ParseUint(r.Header.Get("Fence"), 10, 64)
 		assert.NoError(t, err)
-		body := make(chan string, 1)
-		s.runs <- run{fence, body}
-		select {
-		case text := <-body:
-			_, _ = io.WriteString(w, text)
-		case <-r.Context().Done():
+		part, body := make(chan string), make(chan string, 1)
+		s.runs <- run{fence, part, body}
+		for {
+			select {
+			case text := <-part:
+				_, _ = io.WriteString(w, text)
+				_ = http.NewResponseController(w).Flush()
+			case text := <-body:
+				_, _ = io.WriteString(w, text)
+				return
+			case <-r.Context().Done():
+				return
+			}
 		}
 	}))
 	t.Cleanup(work.Close)
 	start := func(binary string) string {
-		cmd := exec.Command(binary, s.redis.Addr(), work.URL)
+		cmd := exec.Command(binary, setup, s.addr, work.URL)
 		cmd.Env = append(os.Environ(), podEnv+"=1", "GORACE=halt_on_error=1")
-		url := strings.TrimPrefix(proctest.Start(t, cmd).WaitFor("listening on "), "listening on ")
-		s.execute(t, url, request{path: "/join/warm-up"}, "{}") // A pod subscribes on first use.
-		return url
+		return strings.TrimPrefix(proctest.Start(t, cmd).WaitFor("listening on "), "listening on ")
 	}
 	s.first, s.second = start(firstBinary), start(secondBinary)
-	s.await(t, "both pods subscribe", func() bool {
-		return len(s.redis.Client().PubSubChannels(t.Context(), "reqlock:*").Val()) >= 2
-	})
+	if setup == "redislock" { // A pod subscribes on first use.
+		s.execute(t, s.first, request{path: "/join/warm-up"}, "{}")
+		s.execute(t, s.second, request{path: "/join/warm-up"}, "{}")
+		s.await(t, "both pods subscribe", func() bool {
+			return len(s.redis.Client().PubSubChannels(t.Context(), "reqlock:*").Val()) >= 2
+		})
+	}
 	return s
 }
 
 // send posts the request in the background.
 func send(t *testing.T, pod string, r request) <-chan response {
 	t.Helper()
-	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, pod+r.path, strings.NewReader(r.body))
+	return fetch(t, http.MethodPost, pod, r, io.Discard)
+}
+
+// fetch sends the request in the background, and copies the arriving body to progress.
+func fetch(t *testing.T, method, pod string, r request, progress io.Writer) <-chan response {
+	t.Helper()
+	req, err := http.NewRequestWithContext(t.Context(), method, pod+r.path, strings.NewReader(r.body))
 	require.NoError(t, err)
 	if r.header != nil {
 		req.Header = r.header
@@ -100,7 +116,7 @@ func send(t *testing.T, pod string, r request) <-chan response {
 			return
 		}
 		defer resp.Body.Close()
-		body, err := io.ReadAll(resp.Body)
+		body, err := io.ReadAll(io.TeeReader(resp.Body, progress))
 		pending <- response{resp.StatusCode, resp.Header, string(body), err}
 	}()
 	return pending
@@ -119,8 +135,8 @@ func (s *service) started(t *testing.T, pending <-chan response) (r run) {
 	return r
 }
 
-// finished waits for a response. It fails the test if another handler starts.
-func (s *service) finished(t *testing.T, pending <-chan response, status ...int) (resp response) {
+// ended waits for a response. It fails the test if another handler starts.
+func (s *service) ended(t *testing.T, pending <-chan response) (resp response) {
 	t.Helper()
 	select {
 	case resp = <-pending:
@@ -129,8 +145,15 @@ func (s *service) finished(t *testing.T, pending <-chan response, status ...int)
 	case <-time.After(timeout):
 		t.Fatal("no response arrived")
 	}
+	return resp
+}
+
+// finished is like ended, and requires a complete response with the status.
+func (s *service) finished(t *testing.T, pending <-chan response, status int) response {
+	t.Helper()
+	resp := s.ended(t, pending)
 	require.NoError(t, resp.err)
-	require.Contains(t, status, resp.status, resp.body)
+	require.Equal(t, status, resp.status, resp.body)
 	return resp
 }
 
@@ -140,7 +163,7 @@ func (s *service) execute(t *testing.T, pod string, r request, body string) resp
 	pending := send(t, pod, r)
 	s.started(t, pending).body <- body
 	resp := s.finished(t, pending, http.StatusCreated)
-	s.await(t, "the lock is released", func() bool { return len(s.redis.Keys("reqlock:*:lock")) == 0 })
+	s.await(t, "the lock is released", s.idle)
 	return resp
 }
 

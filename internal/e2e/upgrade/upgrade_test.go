@@ -4,41 +4,85 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/releasetest"
 )
 
-// TestRollingUpgrade runs a released pod beside a current pod. In each scenario
-// the first pod writes to Redis, and the second pod must understand the data.
+var releases = []struct {
+	commit  string
+	sources []string // files of the pod that compile with this version
+	setups  []string
+}{
+	{releasetest.First, []string{"pod.go"}, []string{"redislock"}},
+	{releasetest.Second, []string{"pod.go", "pod_71377d0.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock"}},
+}
+
+var (
+	lockers       = []string{"redislock", "redsynclock", "pglock", "zklock"}
+	onlyRedislock = []string{"redislock"}
+)
+
+// In each scenario the first pod writes to the server, and the second pod must
+// understand the data.
+var scenarios = []struct {
+	name   string
+	setups []string
+	test   func(*testing.T, *service)
+}{
+	{"exclusion", lockers, testExclusion},
+	{"rising fences", lockers, testRisingFences},
+	{"interrupt", lockers, testInterrupt},
+	{"hand-off", onlyRedislock, testHandoff},
+	{"join", onlyRedislock, testJoin},
+	{"changed equality", onlyRedislock, testChangedEquality},
+	{"replay", []string{"redislock", "redsynclock", "pglock"}, testReplay},
+	{"monthly budget", []string{"redislock", "redsynclock"}, testMonthlyBudget},
+	{"transaction", []string{"pglock"}, testTransaction},
+	{"joined answer", onlyRedislock, forEachAnswer(testJoinedAnswer)},
+	{"replayed answer", []string{"redislock", "pglock"}, forEachAnswer(testReplayedAnswer)},
+	{"resumed answer", []string{"resume"}, forEachAnswer(testResumedAnswer)},
+}
+
+// TestRollingUpgrade runs a pod of each release together with a current pod.
 func TestRollingUpgrade(t *testing.T) {
-	released := buildReleasedPod(t)
 	current, err := os.Executable()
 	require.NoError(t, err)
-	scenario := func(name, first, second string, test func(*testing.T, *service)) {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			test(t, startService(t, first, second))
+	for _, release := range releases {
+		t.Run(release.commit[:7], func(t *testing.T) {
+			old := releasetest.Build(t, release.commit, release.sources...)
+			for _, setup := range release.setups {
+				for direction, pods := range map[string][2]string{"old to new": {old, current}, "new to old": {current, old}} {
+					t.Run(setup+"/"+direction, func(t *testing.T) {
+						s := startService(t, setup, pods[0], pods[1])
+						s.secondIsOld = pods[1] == old
+						s.runScenarios(t, setup)
+					})
+				}
+			}
 		})
 	}
-	for name, test := range map[string]func(*testing.T, *service){
-		"exclusion":        testExclusion,
-		"hand-off":         testHandoff,
-		"interrupt":        testInterrupt,
-		"join":             testJoin,
-		"replay":           testReplay,
-		"monthly budget":   testMonthlyBudget,
-		"changed equality": testChangedEquality,
-	} {
-		scenario(name+" old to new", released, current, test)
-		scenario(name+" new to old", current, released, test)
+}
+
+func (s *service) runScenarios(t *testing.T, setup string) {
+	for _, scenario := range scenarios {
+		if !slices.Contains(scenario.setups, setup) {
+			continue
+		}
+		s.await(t, "all locks are released", s.idle)
+		if !t.Run(scenario.name, func(t *testing.T) { scenario.test(t, s) }) {
+			return // A handler may still be running.
+		}
 	}
 }
 
 func testExclusion(t *testing.T, s *service) {
-	for _, key := range []string{"plain", "%7Bescaped%7D%25", strings.Repeat("hashed", 30)} {
+	for _, key := range []string{"plain", "%7Bescaped%7D%25", strings.Repeat("hashed", 40)} {
 		r := request{path: "/reject/" + key}
 		pending := send(t, s.first, r)
 		holder := s.started(t, pending)
@@ -46,6 +90,18 @@ func testExclusion(t *testing.T, s *service) {
 		holder.body <- "{}"
 		s.finished(t, pending, http.StatusCreated)
 		s.execute(t, s.second, request{path: "/wait/" + key}, "{}")
+	}
+}
+
+func testRisingFences(t *testing.T, s *service) {
+	var previous uint64
+	for _, pod := range []string{s.first, s.second, s.first} {
+		pending := send(t, pod, request{path: "/wait/k"})
+		holder := s.started(t, pending)
+		assert.Greater(t, holder.fence, previous)
+		previous = holder.fence
+		holder.body <- "{}"
+		s.finished(t, pending, http.StatusCreated)
 	}
 }
 
@@ -116,8 +172,17 @@ func testReplay(t *testing.T, s *service) {
 	}
 }
 
-// testChangedEquality retries requests with parts that the release compares and
-// the current version ignores.
+func testTransaction(t *testing.T, s *service) {
+	r := request{path: "/transaction/k", header: http.Header{"Idempotency-Key": {"transaction"}}}
+	pending := send(t, s.first, r)
+	handler := s.started(t, pending)
+	s.finished(t, send(t, s.second, r), http.StatusConflict)
+	handler.body <- `{"paid":5}`
+	original := s.finished(t, pending, http.StatusCreated)
+	assertSameResponse(t, original, s.finished(t, send(t, s.second, r), http.StatusCreated))
+}
+
+// testChangedEquality retries requests with parts that only the first release compares.
 func testChangedEquality(t *testing.T, s *service) {
 	const upload = "--AAAA\r\nContent-Disposition: form-data; name=\"file\"; filename=\"a.txt\"\r\n\r\npay 5\r\n--AAAA--\r\n"
 	for _, tt := range []struct{ header, value, body string }{
@@ -135,7 +200,7 @@ func testChangedEquality(t *testing.T, s *service) {
 			s.finished(t, send(t, s.second, r), http.StatusConflict)
 			handler.body <- `{"paid":5}`
 			original := s.finished(t, pending, http.StatusCreated)
-			s.await(t, "the lock is released", func() bool { return len(s.redis.Keys("reqlock:*:lock")) == 0 })
+			s.await(t, "the lock is released", s.idle)
 			assertSameResponse(t, original, s.finished(t, send(t, s.second, r), http.StatusCreated))
 
 			unkeyed := request{"/replay/" + tt.header, tt.body, http.Header{tt.header: {tt.value}}}
