@@ -17,6 +17,7 @@ import (
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -161,7 +162,7 @@ func shutDownPod(srv *http.Server, locks *redislock.Locker, rdb *redis.Client) e
 
 func TestDocumentedShutdownFinishesRequests(t *testing.T) {
 	rdb := redis.NewClient(&redis.Options{Addr: redistest.Start(t).Addr()})
-	locks, err := redislock.New(rdb)
+	locks, err := redislock.New(rdb, redislock.WithTimeout(testkit.LongTimeout))
 	require.NoError(t, err)
 	draining := make(chan struct{})
 	srv := httptest.NewServer(httplock.New(locks, keyfuncs.Const("k"))(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -39,7 +40,7 @@ func _(router *gin.Engine, g *middleware.Guard, authenticate, chat gin.HandlerFu
 }
 
 func TestDocumentedResumeRoutes(t *testing.T) {
-	locks, err := redislock.New(redistest.Start(t).Client())
+	locks, err := redislock.New(redistest.Start(t).Client(), redislock.WithTimeout(testkit.LongTimeout))
 	require.NoError(t, err)
 	defer locks.Close()
 	mux := http.NewServeMux()

@@ -14,6 +14,7 @@ import (
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
@@ -76,9 +77,9 @@ func TestFallbacksInALongOutage(t *testing.T) {
 		t.Cleanup(func() { _ = c.Close() })
 		return c
 	}
-	none := serve(t, client())
-	local := serve(t, client(), middleware.WithFallback(memlock.New()))
-	anyway := serve(t, client(), middleware.WithFallback(lock.Open))
+	none := serve(t, client(), redisconn.DefaultTimeout)
+	local := serve(t, client(), redisconn.DefaultTimeout, middleware.WithFallback(memlock.New()))
+	anyway := serve(t, client(), redisconn.DefaultTimeout, middleware.WithFallback(lock.Open))
 	services := map[string]*service{"none": none, "local": local, "open": anyway}
 	const keys = 3 // so that some wait
 	loads := make(map[string]*load)
@@ -131,10 +132,10 @@ func TestFallbacksInALongOutage(t *testing.T) {
 }
 
 // With Sentinel it is over when there is another master.
-func TestL23_H17_FailoverUnderLoad(t *testing.T) {
+func TestFailoverUnderLoad(t *testing.T) {
 	t.Parallel()
 	sentinel := redistest.StartSentinel(t)
-	s := serve(t, sentinel.Client())
+	s := serve(t, sentinel.Client(), redisconn.DefaultTimeout)
 	began := time.Now()
 	l := s.load(200, 50)
 	requireServed(t, l, began.Add(500*time.Millisecond))
@@ -152,7 +153,7 @@ func TestL23_H17_FailoverUnderLoad(t *testing.T) {
 
 // At 200 requests a second an outage costs clients a second once, then they are told
 // at once, and after it they are served without anybody's help.
-func TestL23_H17_OutageUnderLoad(t *testing.T) {
+func TestOutageUnderLoad(t *testing.T) {
 	t.Parallel()
 	failures := []struct {
 		name        string
@@ -169,7 +170,7 @@ func TestL23_H17_OutageUnderLoad(t *testing.T) {
 		t.Run(f.name, func(t *testing.T) {
 			server := redistest.Start(t)
 			proxy := redistest.NewProxy(t, server.Addr())
-			s := serve(t, newClient(t, proxy.Addr()))
+			s := serve(t, newClient(t, proxy.Addr()), redisconn.DefaultTimeout)
 			began := time.Now()
 			l := s.load(200, 50)
 			requireServed(t, l, began.Add(500*time.Millisecond))

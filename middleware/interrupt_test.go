@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
@@ -110,7 +111,7 @@ func (h *stoppable) server(g *middleware.Guard, handler http.Handler) (url strin
 func onRedis(t *testing.T, server *redistest.Server) *redislock.Locker {
 	client := redis.NewClient(&redis.Options{Addr: server.Addr()})
 	t.Cleanup(func() { _ = client.Close() })
-	locks, err := redislock.New(client)
+	locks, err := redislock.New(client, redislock.WithTimeout(testkit.LongTimeout))
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = locks.Close() })
 	return locks

@@ -17,11 +17,12 @@ import (
 
 // config contains the flag values. usage.go describes them.
 type config struct {
-	listen    string
-	redis     *redis.Options // nil for the embedded Redis
-	redisWait time.Duration
-	locker    lockerKind
-	fallback  fallback
+	listen       string
+	redis        *redis.Options // nil for the embedded Redis
+	redisWait    time.Duration
+	redisTimeout time.Duration
+	locker       lockerKind
+	fallback     fallback
 
 	upstream   *url.URL // nil for the built-in model
 	apiKey     string
@@ -78,7 +79,8 @@ const (
 // never contain a password or an API key.
 func parseConfig(args []string, getenv func(string) string) (config, error) {
 	c := config{
-		listen: "127.0.0.1:8080", redisWait: 10 * time.Second, locker: lockerQueue, fallback: fallbackNone,
+		listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond,
+		locker: lockerQueue, fallback: fallbackNone,
 		modelDelay: 30 * time.Millisecond, policy: policyWait, wait: 3 * time.Second, replay: 10 * time.Minute,
 	}
 	var redisAddr, upstream, apiKey string
@@ -87,6 +89,7 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	flags.StringVar(&c.listen, "listen", c.listen, "")
 	flags.StringVar(&redisAddr, "redis", "", "")
 	flags.Func("redis-wait", "", durationFlag(&c.redisWait))
+	flags.Func("redis-timeout", "", durationFlag(&c.redisTimeout))
 	flags.Func("locker", "", choiceFlag(&c.locker, lockerQueue, lockerRedsync))
 	flags.StringVar(&upstream, "upstream", "", "")
 	flags.StringVar(&apiKey, "api-key", "", "")
@@ -110,6 +113,9 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	}
 	if err := checkAddr(c.listen); err != nil {
 		errs = append(errs, fmt.Errorf("-listen %q: %w", c.listen, err))
+	}
+	if c.redisTimeout < time.Millisecond || c.redisTimeout > time.Hour {
+		errs = append(errs, errors.New("-redis-timeout: must be 1ms to 1h"))
 	}
 
 	// An empty -redis is an error. Otherwise an unset variable in a script would

@@ -16,7 +16,7 @@ func noEnv(string) string { return "" }
 func TestParseConfigDefaults(t *testing.T) {
 	c, err := parseConfig(nil, func(string) string { t.Error("the environment is for -upstream only"); return "" })
 	require.NoError(t, err)
-	assert.Equal(t, config{listen: "127.0.0.1:8080", redisWait: 10 * time.Second, locker: lockerQueue, modelDelay: 30 * time.Millisecond, policy: policyWait, wait: 3 * time.Second, fallback: fallbackNone, replay: 10 * time.Minute}, c)
+	assert.Equal(t, config{listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond, locker: lockerQueue, modelDelay: 30 * time.Millisecond, policy: policyWait, wait: 3 * time.Second, fallback: fallbackNone, replay: 10 * time.Minute}, c)
 }
 
 func TestParseConfig(t *testing.T) {
@@ -86,6 +86,7 @@ func TestParseConfigErrors(t *testing.T) {
 -policy reject never waits: remove -wait, or use -policy wait
 -redis: must be host:port or a URL such as redis://:password@localhost:6379/0
 -api-key requires -upstream`},
+		{"-redis-timeout=0", "-redis-timeout: must be 1ms to 1h"},
 		{"-replay=1ms", "-replay: must be 0 or at least 1s"},
 		{"-replay=0 -replay-prompts", "-replay-prompts requires a -replay of at least 1s"},
 		{"-listen=8080", `-listen "8080": must be host:port, such as 127.0.0.1:8080`},

@@ -72,19 +72,19 @@ func newInspector(locks lock.Locker) (http.Handler, error) {
 
 // newLockers returns the Locker that -locker selects, and the store for responses
 // and quotas. Call closeAll after the HTTP server has shut down.
-func newLockers(rdb *redis.Client, kind lockerKind, observe lock.Observer) (locks lock.Locker, store *redislock.Locker, closeAll func() error, err error) {
-	opts := []redislock.Option{redislock.WithObserver(observe)}
-	if kind == lockerQueue {
+func newLockers(rdb *redis.Client, c config, observe lock.Observer) (locks lock.Locker, store *redislock.Locker, closeAll func() error, err error) {
+	opts := []redislock.Option{redislock.WithObserver(observe), redislock.WithTimeout(c.redisTimeout)}
+	if c.locker == lockerQueue {
 		opts = append(opts, redislock.WithExpiryEvents())
 	}
 	store, err = redislock.New(rdb, opts...)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	if kind == lockerQueue {
+	if c.locker == lockerQueue {
 		return store, store, store.Close, nil
 	}
-	mutexes, err := redsynclock.New(rdb, redsynclock.WithObserver(observe), redsynclock.WithExpiryEvents())
+	mutexes, err := redsynclock.New(rdb, redsynclock.WithObserver(observe), redsynclock.WithTimeout(c.redisTimeout), redsynclock.WithExpiryEvents())
 	if err != nil {
 		return nil, nil, nil, errors.Join(err, store.Close())
 	}

@@ -66,7 +66,7 @@ func run(ctx context.Context, c config, out io.Writer) error {
 	defer closeRedis()
 	demo := &page.Page{Policy: string(c.policy), Wait: c.wait, Fallback: string(c.fallback), ReplayPrompts: c.replayPrompts}
 	observe, metricsHandler := newMetrics()
-	locks, store, closeLockers, err := newLockers(rdb, c.locker, func(ctx context.Context, e lock.Event) {
+	locks, store, closeLockers, err := newLockers(rdb, c, func(ctx context.Context, e lock.Event) {
 		demo.Observe(e)
 		observe(ctx, e)
 	})

@@ -18,6 +18,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/reqlock/reqlock/examples/chatserver/page"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -44,7 +45,13 @@ func binary(t *testing.T) string {
 
 func startPod(t *testing.T, args ...string) *pod {
 	t.Helper()
-	return awaitPod(proctest.Start(t, exec.Command(binary(t), append([]string{"-listen", "127.0.0.1:0"}, args...)...)))
+	return awaitPod(launchPod(t, args...))
+}
+
+func launchPod(t *testing.T, args ...string) *proctest.Process {
+	t.Helper()
+	defaults := []string{"-listen", "127.0.0.1:0", "-redis-timeout", testkit.LongTimeout.String()}
+	return proctest.Start(t, exec.Command(binary(t), append(defaults, args...)...))
 }
 
 func awaitPod(p *proctest.Process) *pod {
@@ -104,7 +111,7 @@ func servePods(t *testing.T, n int, addr string, b backend, c config) (bases []s
 	for range n {
 		client := redis.NewClient(&redis.Options{Addr: addr})
 		t.Cleanup(func() { _ = client.Close() })
-		locks, err := redislock.New(client)
+		locks, err := redislock.New(client, redislock.WithTimeout(testkit.LongTimeout))
 		require.NoError(t, err)
 		t.Cleanup(func() { _ = locks.Close() })
 		bases = append(bases, serveTest(t, newHandler(t, locks, b, c)))

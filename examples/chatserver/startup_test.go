@@ -66,7 +66,7 @@ func TestStartWaitsForRedis(t *testing.T) {
 	srv := redistest.Start(t)
 	srv.Kill()
 	start := func(wait string) *proctest.Process {
-		p := proctest.Start(t, exec.Command(binary(t), "-listen", "127.0.0.1:0", "-redis", srv.Addr(), "-redis-wait", wait, "-wait", "0", "-model-delay", "0"))
+		p := launchPod(t, "-redis", srv.Addr(), "-redis-wait", wait, "-wait", "0", "-model-delay", "0")
 		p.WaitFor("waiting for Redis")
 		return p
 	}

@@ -12,6 +12,7 @@ Server:
                           embedded Redis for this process only)
   -redis-wait duration    how long to wait for Redis at start-up (default 10s);
                           a server with a -fallback starts without waiting
+  -redis-timeout duration time limit of one Redis command (default 500ms)
   -locker kind            the Locker; all pods must use the same (default queue)
                             queue    redislock: arrival order and shared answers
                                      across pods

@@ -32,6 +32,7 @@ func main() {
 	listen := flag.String("listen", "127.0.0.1:8081", "`address` to listen on")
 	addr := flag.String("redis", "", "Redis `address`, such as localhost:6379 (default: lock in this process only)")
 	redisWait := flag.Duration("redis-wait", 10*time.Second, "how long to wait for Redis at start-up")
+	redisTimeout := flag.Duration("redis-timeout", 500*time.Millisecond, "time limit of one Redis command")
 	kind := flag.String("locker", "queue", "`kind` of Locker on Redis, queue or redsync; all pods must use the same")
 	zookeeper := flag.String("zookeeper", "", "comma-separated ZooKeeper `addresses`, to use instead of Redis")
 	flag.Parse()
@@ -62,7 +63,7 @@ func main() {
 		}
 		rdb := redis.NewClient(&redis.Options{Addr: *addr})
 		defer rdb.Close()
-		shared, err := newLocker(rdb, *kind)
+		shared, err := newLocker(rdb, *kind, *redisTimeout)
 		if err != nil {
 			log.Fatal(err)
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"go.uber.org/goleak"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
@@ -62,7 +63,7 @@ func TestTwoProcessesPayOneOrderSequentially(t *testing.T) {
 			srv.Kill()
 			var pods [2]*proctest.Process
 			for i := range pods {
-				pods[i] = start(t, "-redis", srv.Addr(), "-locker", kind)
+				pods[i] = start(t, "-redis", srv.Addr(), "-locker", kind, "-redis-timeout", testkit.LongTimeout.String())
 				pods[i].WaitFor("waiting for Redis")
 			}
 			srv.Restart()

@@ -18,11 +18,11 @@ type closableLocker interface {
 	io.Closer
 }
 
-func newLocker(rdb *redis.Client, kind string) (closableLocker, error) {
+func newLocker(rdb *redis.Client, kind string, timeout time.Duration) (closableLocker, error) {
 	if kind == "redsync" {
-		return redsynclock.New(rdb)
+		return redsynclock.New(rdb, redsynclock.WithTimeout(timeout))
 	}
-	return redislock.New(rdb)
+	return redislock.New(rdb, redislock.WithTimeout(timeout))
 }
 
 // awaitRedis waits until Redis responds. Call it before redislock.New. Otherwise

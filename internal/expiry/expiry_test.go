@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -54,9 +55,9 @@ func forEachLocker(t *testing.T, test func(*testing.T, *fleet)) {
 func (f *fleet) start(client redis.UniversalClient) (l locker) {
 	var err error
 	if f.kind == "redislock" {
-		l, err = redislock.New(client, redislock.WithExpiryEvents(), redislock.WithObserver(f.events.Observe))
+		l, err = redislock.New(client, redislock.WithExpiryEvents(), redislock.WithObserver(f.events.Observe), redislock.WithTimeout(testkit.LongTimeout))
 	} else {
-		l, err = redsynclock.New(client, redsynclock.WithExpiryEvents(), redsynclock.WithObserver(f.events.Observe))
+		l, err = redsynclock.New(client, redsynclock.WithExpiryEvents(), redsynclock.WithObserver(f.events.Observe), redsynclock.WithTimeout(testkit.LongTimeout))
 	}
 	require.NoError(f.t, err)
 	f.t.Cleanup(func() { assert.NoError(f.t, l.Close()) })

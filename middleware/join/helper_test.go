@@ -39,6 +39,7 @@ func eachProtocol(t *testing.T, test func(t *testing.T, p setup)) {
 type setup struct {
 	http2   bool
 	locker  *redislock.Locker // that other sites have as well; nil: there are none
+	timeout time.Duration     // of the Lockers that servePods opens; 0: testkit.LongTimeout
 	sharer  []join.Option
 	guard   []middleware.Option
 	key     keyfuncs.Func                   // nil: the header X-User

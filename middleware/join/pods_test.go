@@ -1,6 +1,7 @@
 package join_test
 
 import (
+	"cmp"
 	"fmt"
 	"net/http"
 	"strings"
@@ -10,6 +11,7 @@ import (
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
@@ -20,7 +22,7 @@ type pods []*site
 // servePods starts one for each address, at the Redis that is there.
 func servePods(t *testing.T, p setup, addrs ...string) (all pods) {
 	for _, addr := range addrs {
-		p.locker = openLocks(t, &redis.Options{Addr: addr})
+		p.locker = openLocks(t, &redis.Options{Addr: addr}, redislock.WithTimeout(cmp.Or(p.timeout, testkit.LongTimeout)))
 		all = append(all, serve(t, p))
 	}
 	return all
@@ -29,7 +31,7 @@ func servePods(t *testing.T, p setup, addrs ...string) (all pods) {
 func openLocks(t testing.TB, o *redis.Options, opts ...redislock.Option) *redislock.Locker {
 	client := redis.NewClient(o)
 	t.Cleanup(func() { _ = client.Close() })
-	locks, err := redislock.New(client, opts...)
+	locks, err := redislock.New(client, append([]redislock.Option{redislock.WithTimeout(testkit.LongTimeout)}, opts...)...)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = locks.Close() })
 	return locks

@@ -43,7 +43,7 @@ func TestPodsThatFollowDie(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	line := redistest.NewProxy(t, server.Addr())
-	all := servePods(t, setup{guard: []middleware.Option{middleware.WithTTL(ttl)}}, server.Addr(), line.Addr())
+	all := servePods(t, setup{timeout: ttl, guard: []middleware.Option{middleware.WithTTL(ttl)}}, server.Addr(), line.Addr())
 	leader, follower, c := all.share(server)
 	line.BlackHole(true)
 	leader.hangUp()
@@ -64,7 +64,7 @@ func TestPodOfTheLeaderDies(t *testing.T) {
 		t.Run(fmt.Sprintf("begun=%v", begun), func(t *testing.T) {
 			server := redistest.Start(t)
 			line := redistest.NewProxy(t, server.Addr())
-			p := setup{guard: []middleware.Option{middleware.WithTTL(ttl), middleware.WithWait(ttl / 2)}}
+			p := setup{timeout: ttl, guard: []middleware.Option{middleware.WithTTL(ttl), middleware.WithWait(ttl / 2)}}
 			all := servePods(t, p, line.Addr(), server.Addr(), server.Addr())
 			_, c := all[0].lead(all[0].get("leader"))
 			followers := append(all[1].join(3), all[2].join(3)...)

@@ -1,6 +1,7 @@
 package join_test
 
 import (
+	"context"
 	"net/http"
 	"testing"
 	"time"
@@ -9,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
-	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // Equal requests that wait for a third one, in processes of their own, are answered by one
@@ -62,8 +63,23 @@ func TestPodsKeepTheirPlace(t *testing.T) {
 	all.answers(d, "d")
 }
 
-// Those who follow a run that waits have the place of their own arrival when its leader's
-// wait is over.
+// An impatientLocker ends every wait when its deadline context is cancelled.
+type impatientLocker struct {
+	lock.Locker
+	deadline context.Context
+}
+
+func (l impatientLocker) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	context.AfterFunc(l.deadline, cancel)
+	lease, err := l.Locker.Acquire(ctx, key, o)
+	if err != nil && l.deadline.Err() != nil {
+		err = lock.ErrBusy
+	}
+	return lease, err
+}
+
+// When a waiting leader is rejected, its followers get the queue position of their own arrival.
 func TestPodsKeepThePlaceOfTheirArrival(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
@@ -73,8 +89,9 @@ func TestPodsKeepThePlaceOfTheirArrival(t *testing.T) {
 			return server.Client().ZCard(t.Context(), "reqlock:{u}:queue").Val() == n
 		}, patience, time.Millisecond)
 	}
-	short := setup{guard: []middleware.Option{middleware.WithWait(500 * time.Millisecond)}}
-	all := append(servePods(t, setup{}, addr, addr), servePods(t, short, addr)...)
+	all := servePods(t, setup{}, addr, addr, addr)
+	deadline, endWait := context.WithCancel(t.Context())
+	all[2].locks.Locker = impatientLocker{all[2].locks.Locker, deadline}
 	_, first := all[0].lead(all[0].request(http.MethodPost, "/", "A"))
 	b := all[2].send(all[2].request(http.MethodPost, "/", "B"))
 	awaitQueue(1)
@@ -82,6 +99,7 @@ func TestPodsKeepThePlaceOfTheirArrival(t *testing.T) {
 	all[2].watched(2)
 	d := all[0].send(all[0].request(http.MethodPost, "/", "D"))
 	all[0].queued(1)
+	endWait()
 	assert.Equal(t, http.StatusTooManyRequests, b.head().StatusCode)
 	all[1].queued(1) // instead of b
 	awaitQueue(2)

@@ -12,6 +12,7 @@ import (
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
@@ -70,7 +71,7 @@ func TestReplayAndQuotaTakeFiveRoundTrips(t *testing.T) {
 	defer client.Close()
 	trips := &roundTrips{meet: make(chan struct{})}
 	client.AddHook(trips)
-	locks, err := redislock.New(client)
+	locks, err := redislock.New(client, redislock.WithTimeout(testkit.LongTimeout))
 	require.NoError(t, err)
 	defer locks.Close()
 	s := serve(t, setup{

@@ -49,7 +49,7 @@ func TestLostRepliesDoNotRepeatEvents(t *testing.T) {
 	proxy := redistest.NewProxy(t, server.Addr())
 	proxied := redis.NewClient(&redis.Options{Addr: proxy.Addr()})
 	t.Cleanup(func() { _ = proxied.Close() })
-	p := setup{redis: proxied, guard: []middleware.Option{middleware.WithTTL(patience)}}.start(t)
+	p := setup{redis: proxied, timeout: 2 * time.Second, guard: []middleware.Option{middleware.WithTTL(patience)}}.start(t)
 	first, handler := p.post()
 	handler.emit("1")
 	reader := p.get("")

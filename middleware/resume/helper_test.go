@@ -18,6 +18,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -44,6 +45,7 @@ var key, user = keyfuncs.Header("Chat"), keyfuncs.Header("User")
 // A setup describes a pod.
 type setup struct {
 	redis   redis.UniversalClient // nil: in memory
+	timeout time.Duration         // of the Locker; 0: testkit.LongTimeout
 	join    bool
 	log     []resume.Option
 	guard   []middleware.Option
@@ -65,7 +67,7 @@ func (s setup) start(t *testing.T) *pod {
 	var shared *redislock.Locker
 	var locks lock.Locker = memlock.New()
 	if s.redis != nil {
-		shared = newLocker(t, s.redis)
+		shared = newLocker(t, s.redis, cmp.Or(s.timeout, testkit.LongTimeout))
 		locks = shared
 	}
 	opts := []middleware.Option{middleware.WithResume(resume.New(shared, s.log...), user)}
@@ -98,8 +100,8 @@ func (s setup) start(t *testing.T) *pod {
 	return p
 }
 
-func newLocker(t *testing.T, client redis.UniversalClient) *redislock.Locker {
-	locks, err := redislock.New(client, redislock.WithRestartGrace(0))
+func newLocker(t *testing.T, client redis.UniversalClient, timeout time.Duration) *redislock.Locker {
+	locks, err := redislock.New(client, redislock.WithRestartGrace(0), redislock.WithTimeout(timeout))
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = locks.Close() })
 	return locks

@@ -56,6 +56,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
@@ -78,7 +79,7 @@ func main() {
 	flag.Parse()
 
 	rdb := redis.NewClient(&redis.Options{Addr: *addr})
-	locks, err := redislock.New(rdb)
+	locks, err := redislock.New(rdb, redislock.WithTimeout(testkit.LongTimeout))
 	if err != nil {
 		log.Fatal(err)
 	}
