@@ -53,7 +53,7 @@ func TestGroup(t *testing.T) {
 	router.POST("/json", ginlock.New(locks, keyfuncs.JSON("user")), handler)
 	srv := serve(t, false, router)
 
-	large := `{"user":"u1","text":"` + strings.Repeat("x", 2<<20) + `"}`
+	large := `{"user":"u1","text":"` + strings.Repeat("x", 32<<20) + `"}`
 	tests := []struct {
 		name   string
 		method string
@@ -68,7 +68,7 @@ func TestGroup(t *testing.T) {
 		{"JSON", http.MethodPost, "/json", "", `{"user":"u1"}`, 200, "u1"},
 		{"invalid JSON", http.MethodPost, "/json", "", `{"user":`, 400, "malformed"},
 		{"duplicate JSON key", http.MethodPost, "/json", "", `{"user":"u1","user":"u2"}`, 400, "malformed"},
-		{"2 MiB body", http.MethodPost, "/json", "", large, 413, "body_too_large"},
+		{"body above 32 MiB", http.MethodPost, "/json", "", large, 413, "body_too_large"},
 		{"outside of the group", http.MethodGet, "/healthz", "", "", 200, "ok"},
 		{"no route", http.MethodGet, "/nowhere", "", "", 404, "404"},
 		{"no route inside the group", http.MethodGet, "/sessions/s1/nowhere", "", "", 404, "404"},

@@ -73,7 +73,7 @@ func TestBehindServeMux(t *testing.T) {
 	srv := httptest.NewServer(mux)
 	defer srv.Close()
 
-	large := `{"user":"u1","text":"` + strings.Repeat("x", 2<<20) + `"}`
+	large := `{"user":"u1","text":"` + strings.Repeat("x", 32<<20) + `"}`
 	tests := []struct {
 		name   string
 		method string
@@ -88,7 +88,7 @@ func TestBehindServeMux(t *testing.T) {
 		{"JSON", http.MethodPost, "/json", "", `{"user":"u1"}`, 200, "u1"},
 		{"invalid JSON", http.MethodPost, "/json", "", `{"user":`, 400, "malformed"},
 		{"duplicate JSON key", http.MethodPost, "/json", "", `{"user":"u1","user":"u2"}`, 400, "malformed"},
-		{"2 MiB body", http.MethodPost, "/json", "", large, 413, "body_too_large"},
+		{"body above 32 MiB", http.MethodPost, "/json", "", large, 413, "body_too_large"},
 		{"outside of the guard", http.MethodGet, "/healthz", "", "", 200, "ok"},
 		{"no route", http.MethodGet, "/nowhere", "", "", 404, "404"},
 		{"other method", http.MethodGet, "/json", "", "", 405, "Method"},

@@ -53,7 +53,7 @@
 //
 // # Bodies
 //
-// [JSON] and [FormValue] read at most [MaxBody] bytes and leave the body whole
+// [JSON] and [FormValue] read up to a limit (see [MaxBody]) and leave the body whole
 // for the handler: in the request that they are given they replace r.Body by
 // one that starts at the first byte again. They wait for the client to send the
 // body, so the server should have a ReadTimeout.

@@ -4,25 +4,28 @@ import (
 	"bytes"
 	"io"
 	"mime"
+	"mime/multipart"
 	"net/http"
 	"net/url"
+	"slices"
+	"strings"
+	"unsafe"
 
 	"github.com/reqlock/reqlock/internal/reqbody"
 )
 
-// FormValue returns a Func with the value of a form field in the body, as
-// r.PostForm has it: of a POST, PUT or PATCH, urlencoded or multipart, without
-// the query and without files. A body of another type is ErrMissing. A field
-// given several times with different values, and a form that cannot be parsed,
-// are ErrMalformed; a body beyond [MaxBody] is a [*http.MaxBytesError].
+// FormValue returns a Func that reads a form field from the body. Like r.PostForm, it
+// covers urlencoded and multipart forms of POST, PUT and PATCH requests, without the
+// query and without files. A body of another type is ErrMissing. An invalid form, or a
+// field with several different values, is ErrMalformed. For the size limit, see [MaxBody].
 //
-// The handler finds body and r.Form as if the Func had not run. Where somebody
-// has parsed the form before, FormValue takes what was found.
+// The Func changes neither the content of the body nor r.Form. If outer middleware has
+// parsed the form, the Func uses that result.
 func FormValue(name string) Func {
 	mustName("FormValue", name)
 	const source = "form value"
 	return func(r *http.Request) (string, error) {
-		kind, err := formKind(r)
+		kind, boundary, err := formKind(r)
 		if err != nil {
 			return "", malformed(source, name, "the Content-Type cannot be parsed")
 		}
@@ -33,67 +36,97 @@ func FormValue(name string) Func {
 		if r.PostForm != nil && (kind == urlencoded || r.MultipartForm != nil) {
 			return one(source, name, r.PostForm[name])
 		}
-		body, err := reqbody.Peek(r, MaxBody)
-		if len(body) > 0 {
-			body, err = reqbody.Decompress(r.Header, body, MaxBody)
-		}
+		body, err := reqbody.PeekContent(r)
 		if err != nil {
 			return "", bodyError(source, name, err)
 		}
 		if len(body) == 0 {
 			return "", missing(source, name)
 		}
-		form, err := parseForm(r, kind, body)
-		if unsupported := reqbody.CheckEncoding(r.Header); unsupported != nil && !form.Has(name) {
-			return "", bodyError(source, name, unsupported)
+		var values []string
+		if kind == urlencoded {
+			values, err = urlencodedValues(body, name)
+		} else {
+			values, err = multipartValues(body, boundary, name)
+		}
+		if unsupported := reqbody.CheckEncoding(r.Header); unsupported != nil && len(values) == 0 {
+			err = unsupported
 		}
 		if err != nil {
-			return "", malformed(source, name, "the form cannot be parsed")
+			return "", bodyError(source, name, err)
 		}
-		return one(source, name, form[name])
+		value, err := one(source, name, values)
+		if len(value) > MaxBody {
+			return "", malformed(source, name, valueTooLong)
+		}
+		return strings.Clone(value), err // the key must not keep the body in memory
 	}
 }
 
 const (
 	urlencoded = "application/x-www-form-urlencoded"
-	multipart  = "multipart/form-data"
+	formData   = "multipart/form-data"
+)
+
+// The default limits of net/http, and the errors of a form.
+const (
+	maxParameters, maxParts = 10000, 1000
+
+	errInvalidForm       = reqbody.FormatError("the form cannot be parsed")
+	errTooManyParameters = reqbody.FormatError("the form has too many parameters: the limit is 10000")
+	errTooManyParts      = reqbody.FormatError("the form has too many parts: the limit is 1000")
 )
 
 // formKind returns the type of the form that r carries, "" if it carries none.
-func formKind(r *http.Request) (string, error) {
+func formKind(r *http.Request) (kind, boundary string, err error) {
 	switch r.Method {
 	case http.MethodPost, http.MethodPut, http.MethodPatch:
 	default:
-		return "", nil
+		return "", "", nil
 	}
 	contentType := r.Header.Get("Content-Type")
 	if contentType == "" {
-		return "", nil
+		return "", "", nil
 	}
-	kind, _, err := mime.ParseMediaType(contentType)
-	if kind != urlencoded && kind != multipart {
+	kind, params, err := mime.ParseMediaType(contentType)
+	if kind != urlencoded && kind != formData {
 		kind = ""
 	}
-	return kind, err
+	return kind, params["boundary"], err
 }
 
-// parseForm has net/http parse a request of its own, so that a key is what the
-// handler will find, and r stays as it was.
-func parseForm(r *http.Request, kind string, body []byte) (url.Values, error) {
-	form := &http.Request{ // without a URL, so without a query
-		Method: r.Method,
-		Header: r.Header,
-		Body:   io.NopCloser(bytes.NewReader(body)),
+// urlencodedValues returns the values of a field. They can refer to body, which never changes.
+func urlencodedValues(body []byte, name string) ([]string, error) {
+	form, err := url.ParseQuery(unsafe.String(unsafe.SliceData(body), len(body)))
+	switch {
+	case err == nil:
+		return form[name], nil
+	case bytes.Count(body, []byte("&")) >= maxParameters:
+		return nil, errTooManyParameters
 	}
-	if kind == urlencoded {
-		err := form.ParseForm()
-		return form.PostForm, err
+	return nil, errInvalidForm
+}
+
+// multipartValues returns up to two different values of a field. It does not use
+// Request.ParseMultipartForm, which would copy every file.
+func multipartValues(body []byte, boundary, name string) (values []string, err error) {
+	parts := multipart.NewReader(bytes.NewReader(body), boundary)
+	for range maxParts + 1 {
+		part, err := parts.NextPart()
+		if err == io.EOF {
+			return values, nil
+		}
+		if err == nil && part.FormName() == name && part.FileName() == "" && len(values) < 2 {
+			var value []byte
+			value, err = io.ReadAll(io.LimitReader(part, MaxBody+1))
+			values = slices.Compact(append(values, string(value)))
+		}
+		if err == nil {
+			_, err = io.Copy(io.Discard, part)
+		}
+		if err != nil {
+			return nil, errInvalidForm
+		}
 	}
-	// Far more memory than MaxBody, counting what net/http adds for each part:
-	// nothing goes to a temporary file.
-	err := form.ParseMultipartForm(64 * MaxBody)
-	if form.MultipartForm != nil {
-		_ = form.MultipartForm.RemoveAll()
-	}
-	return form.PostForm, err
+	return nil, errTooManyParts
 }

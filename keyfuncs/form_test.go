@@ -35,6 +35,7 @@ func TestFormValue(t *testing.T) {
 	none := missing(`keyfuncs: form value "order": missing`)
 	twice := malformed(`keyfuncs: form value "order": malformed: given more than once`)
 	broken := malformed(`keyfuncs: form value "order": malformed: the form cannot be parsed`)
+	const tooMany = `keyfuncs: form value "order": malformed: the form has too many `
 	const mp = "multipart/form-data; boundary=B"
 	field := func(name, value string) string {
 		return "--B\r\nContent-Disposition: form-data; name=\"" + name + "\"\r\n\r\n" + value + "\r\n"
@@ -59,6 +60,9 @@ func TestFormValue(t *testing.T) {
 		"another type":             {"POST", "application/json", `{"order":"o1"}`, none},
 		"broken type":              {"POST", "x/y; =", "order=o1", malformed(`keyfuncs: form value "order": malformed: the Content-Type cannot be parsed`)},
 		"multipart":                {"POST", mp, field("a", "1") + field("order", "o1") + "--B--\r\n", is("o1")},
+		"1000 parts":               {"POST", mp, strings.Repeat(field("order", "o1"), 1000) + "--B--\r\n", is("o1")},
+		"too many parts":           {"POST", mp, strings.Repeat(file, 1001) + "--B--\r\n", malformed(tooMany + "parts: the limit is 1000")},
+		"too many parameters":      {"POST", urlencoded, strings.Repeat("a=1&", 10_000) + "order=o1", malformed(tooMany + "parameters: the limit is 10000")},
 		"multipart, two values":    {"POST", mp, field("order", "o1") + field("order", "o2") + "--B--\r\n", twice},
 		"multipart, a file":        {"POST", mp, file + "--B--\r\n", none},
 		"multipart, absent":        {"POST", mp, field("a", "1") + "--B--\r\n", none},

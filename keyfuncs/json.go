@@ -11,18 +11,15 @@ import (
 	"github.com/reqlock/reqlock/internal/reqbody"
 )
 
-// JSON returns a Func with a value in the JSON body, whatever its Content-Type:
-// a handler that decodes the body does not look at it either. The path is a
-// [gjson path] of keys and array indexes with dots between: "user",
-// "metadata.session_id", "items.0.id". A backslash takes the next character as
-// it is: `odd\.key`. The rest of gjson's syntax (wildcards, queries, modifiers,
-// multipaths) would make a key of several values: JSON panics where the path
-// has it.
+// JSON returns a Func that reads a value from the JSON body. Like most handlers, it
+// ignores the Content-Type. The path is a [gjson path] of keys and array indexes,
+// separated by dots: "user", "metadata.session_id", "items.0.id". A backslash
+// escapes the next character: `odd\.key`. JSON panics if the path has wildcards,
+// queries, modifiers or multipaths, because these select several values.
 //
-// Strings, numbers and booleans make a key. A string is taken as it is. A
-// number is what it is worth: 1, 1.0 and 1e0 are "1", integers are exact to the
-// last digit and other numbers rounded as a float64. The number 1 and the
-// string "1" give the same key, as do true and "true".
+// The value can be a string, a number or a boolean. Numbers are normalized: 1, 1.0
+// and 1e0 give "1". Integers are exact, and other numbers are rounded to a float64.
+// The number 1 and the string "1" give the same key, as do true and "true".
 //
 // JSON ignores a byte order mark and decompresses a gzip body. The handler
 // receives the original bytes. Other encodings are ErrMalformed.
@@ -30,15 +27,14 @@ import (
 // No body, an absent key, null and "" are ErrMissing. ErrMalformed are: invalid
 // JSON, invalid UTF-8 included; an object or array at the end of the path, or
 // another value before its end; and a key on the path that its object holds
-// twice, or in another case. A body beyond [MaxBody] is a
-// [*http.MaxBytesError].
+// twice, or in another case. For the size limit, see [MaxBody].
 //
 // [gjson path]: https://github.com/tidwall/gjson/blob/master/SYNTAX.md
 func JSON(path string) Func {
 	const source = "JSON"
 	segments := mustPath(path)
 	return func(r *http.Request) (string, error) {
-		doc, err := reqbody.PeekJSON(r, MaxBody)
+		doc, err := reqbody.PeekJSON(r)
 		if err != nil {
 			return "", bodyError(source, path, err)
 		}
@@ -54,6 +50,9 @@ func JSON(path string) Func {
 		if problem != "" {
 			return "", malformed(source, path, problem)
 		}
+		if len(text) > MaxBody {
+			return "", malformed(source, path, valueTooLong)
+		}
 		if text == "" {
 			return "", missing(source, path)
 		}
@@ -61,8 +60,7 @@ func JSON(path string) Func {
 	}
 }
 
-// member returns what value holds under a key or index, the zero Result where
-// it holds nothing.
+// member returns the child of value with a key or index, or the zero Result.
 func member(value gjson.Result, segment string) (found gjson.Result, problem string) {
 	switch {
 	case value.Type == gjson.Null: // null or, from an earlier step, nothing
@@ -87,10 +85,9 @@ func member(value gjson.Result, segment string) (found gjson.Result, problem str
 	return gjson.Result{}, "a plain value is where an object should be"
 }
 
-// memberOf looks at all keys of an object. gjson would take the first of two
-// equal ones, while encoding/json takes the last, and there also "ID" for "id":
-// a client that sends both would lock one and have the handler work on the
-// other. Nothing but one key, written as in the path, is safe to go by.
+// memberOf rejects ambiguous keys. gjson takes the first of two equal keys, but
+// encoding/json takes the last and ignores case. A client that sent both could
+// lock one value while the handler works on the other.
 func memberOf(object gjson.Result, name string) (found gjson.Result, problem string) {
 	count := 0
 	object.ForEach(func(key, value gjson.Result) bool {
@@ -125,10 +122,9 @@ func scalar(value gjson.Result) (text, problem string) {
 	return "", "an object or array makes no key"
 }
 
-// number returns one text for all the ways to write a number. Plain integers
-// stay digits, since ids beyond 1<<53 do not survive a float64. What is written
-// nothing with a fraction or an exponent into an integer, so there a float64
-// is what the handler can have made of it.
+// number normalizes a JSON number. Plain integers keep their digits, because a
+// float64 cannot represent all IDs above 1<<53. Other numbers are rounded, because
+// a handler decodes them as a float64 too.
 func number(raw string) (text, problem string) {
 	if !strings.ContainsAny(raw, ".eE") && raw != "-0" {
 		return raw, ""

@@ -91,7 +91,7 @@ func TestJSON(t *testing.T) {
 		{"user", `{"user":01}`, bad("user", invalid)},
 		{"user", "{\"user\":\"u\xff\"}", bad("user", latin1)},
 		{"user", "{\"user\":\"u1\",\"x\":\"\xff\"}", bad("user", latin1)},
-		{"user", `{"user":"u1","x":` + strings.Repeat("[", 500_000) + strings.Repeat("]", 500_000) + `}`, bad("user", invalid)},
+		{"user", `{"user":"u1","x":` + strings.Repeat("[", 500_000) + strings.Repeat("]", 500_000) + `}`, bad("user", "the JSON is nested too deeply: the depth limit is 10000")},
 
 		{"user", `{"user":"u1","user":"u2"}`, bad("user", twice)},
 		{"user", `{"user":"u1","user":"u1"}`, bad("user", twice)},

@@ -3,22 +3,77 @@ package middleware
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
+	"math"
 	"net/http"
+	"reflect"
+	"strings"
 
 	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/reqbody"
 )
 
+const defaultMaxBody = 32 << 20
+
+// WithMaxBody sets how many bytes of a request body the guard reads into memory. The
+// default is 32 MiB. Key functions can always read 1 MiB.
+//
+// If a key function needs a longer body, the request is rejected as [BodyTooLarge]. So
+// is a longer request with an Idempotency-Key under [WithReplay]. For [WithJoin] and
+// [WithInterrupt], such a request equals no other, and a token quota (see [WithQuota])
+// estimates it by its length. The observer receives a warning in these cases.
+//
+// A body of unknown length is compared only if the key function has read it, or if the
+// request has an Idempotency-Key under WithReplay.
+func WithMaxBody(n int64) Option {
+	var err error
+	if n < 0 {
+		err = fmt.Errorf("middleware: WithMaxBody: %d: must not be negative", n)
+	}
+	return option(err, func(c *config) { c.maxBody = n })
+}
+
+// WithBodyMemory sets how many bytes the request bodies of this guard can occupy, including
+// decompressed copies. A request that needs more is rejected as [Unavailable] before it waits
+// or runs. Larger bodies are rejected first, and no body can exceed three quarters of n.
+//
+// With the default, 0, all guards share a quarter of the process's memory limit (GOMEMLIMIT,
+// the cgroup or the machine), but at least twice [WithMaxBody]. In addition, the bodies of one
+// guard can then occupy only 256 MiB beyond their first MiB. Other values must be at least 2 MiB.
+//
+// A body above 1 MiB is freed when the handler has read it, and a smaller body when the
+// request ends.
+func WithBodyMemory(n int64) Option {
+	var err error
+	if n != 0 && n < 2*reqbody.SmallBody {
+		err = fmt.Errorf("middleware: WithBodyMemory: %d bytes: must be 0 for the default, or at least 2 MiB", n)
+	}
+	return option(err, func(c *config) { c.bodyMemory = n })
+}
+
 // installBody puts req.body into req.r for a function that may read and replace it.
 // The caller must pass the result to restoreBody, because net/http inspects the Body
 // of its own request to decide whether it can reuse the connection.
 func (req *request) installBody() (original io.ReadCloser) {
-	original, req.r.Body = req.r.Body, req.body
+	original, req.r.Body = req.r.Body, req.buffers.Lend(req.body, req.guard.bodies)
 	return original
 }
 
-func (req *request) restoreBody(original io.ReadCloser) { req.body, req.r.Body = req.r.Body, original }
+func (req *request) restoreBody(original io.ReadCloser) {
+	req.body, req.r.Body = req.buffers.TakeBack(req.r.Body), original
+}
+
+// handlerBody returns the body for the handler. ParseForm reads more than 10 MB only from an
+// http.MaxBytesReader, so the guard's wrappers must not hide that type.
+func (req *request) handlerBody() io.ReadCloser {
+	r := req.r
+	if reflect.TypeOf(r.Body) == maxBytesReaderType && req.body != r.Body && (r.ContentLength < 0 || r.ContentLength > reqbody.SmallBody) &&
+		strings.HasPrefix(r.Header.Get("Content-Type"), "application/x-www-form-urlencoded") {
+		return http.MaxBytesReader(nil, req.body, math.MaxInt64)
+	}
+	return req.body
+}
 
 func (req *request) peekBody(limit int64) ([]byte, error) {
 	defer req.restoreBody(req.installBody())
@@ -39,28 +94,60 @@ var bodyConsumed = degrade.Problem{
 		"put the guard before that middleware, or make that middleware restore r.Body and r.ContentLength",
 }
 
-// wholeBody returns the body for comparison. An unavailable body is an error only
-// if the request has an Idempotency-Key.
+var bodyTooLarge = degrade.Problem{
+	Feature: degrade.Guard, Cause: "body_too_large",
+	Message: "a request body is too large to compare, so a duplicate runs the handler again: raise WithMaxBody",
+}
+
+var bodyMemoryFull = degrade.Problem{
+	Feature: degrade.Guard, Cause: "body_memory_full",
+	Message: "too many large request bodies are in memory to compare another, so a duplicate runs the handler again: set WithBodyMemory",
+}
+
+var bodyLengthUnknown = degrade.Problem{
+	Feature: degrade.Join, Cause: "body_length_unknown",
+	Message: "a request has no Content-Length, so a duplicate runs the handler again: " +
+		"make the client or proxy send that header, or take the key from the body",
+}
+
+// wholeBody returns the body for comparison. If the body is unavailable, a request without an
+// Idempotency-Key runs alone, unless the process is short of memory.
 func (req *request) wholeBody(keyed bool) (body []byte, whole bool, err error) {
-	g, r := req.guard, req.r
-	if !keyed && r.ContentLength < 0 && req.body == r.Body && !reqbody.Received(r) {
-		return nil, false, nil // the handler may want to respond while the body arrives
+	g, ctx := req.guard, req.r.Context()
+	if !keyed && req.bodyMayStream() {
+		if g.sharer != nil {
+			g.problems.Report(ctx, bodyLengthUnknown, nil)
+		}
+		return nil, false, nil
 	}
-	body, err = req.peekBody(g.maxBody)
-	consumed := errors.Is(err, reqbody.ErrConsumed)
-	if consumed {
-		g.problems.Report(r.Context(), bodyConsumed, nil)
-	}
-	switch {
-	case err == nil || !keyed:
-		return body, err == nil, nil
-	case consumed:
-		return nil, false, deny(BodyConsumed, "", errors.New("middleware: "+bodyConsumed.Message))
-	case is[*http.MaxBytesError](err):
+	body, err = req.peekBody(g.bodies.MaxBody())
+	switch tooLarge := is[*http.MaxBytesError](err); {
+	case err == nil:
+		return body, true, nil
+	case errors.Is(err, reqbody.ErrConsumed):
+		g.problems.Report(ctx, bodyConsumed, nil)
+		if keyed {
+			return nil, false, deny(BodyConsumed, "", errors.New("middleware: "+bodyConsumed.Message))
+		}
+	case !keyed && tooLarge:
+		g.problems.Report(ctx, bodyTooLarge, nil)
+	case !keyed && errors.Is(err, reqbody.ErrLargeFull):
+		g.problems.Report(ctx, bodyMemoryFull, nil)
+	case tooLarge, errors.Is(err, reqbody.ErrFull):
 		return nil, false, denyInput(err, KeyFailed)
-	default:
+	case keyed:
 		return nil, false, deny(NoKey, "body: malformed: it is incomplete", err)
 	}
+	return nil, false, nil
+}
+
+// bodyMayStream reports whether the handler may want to respond while the body arrives.
+func (req *request) bodyMayStream() bool {
+	r := req.r
+	if r.ProtoMajor == 3 && (r.Method == http.MethodGet || r.Method == http.MethodHead || r.Method == http.MethodDelete) {
+		return false // quic-go reports an unknown length for a request without a body
+	}
+	return r.ContentLength < 0 && req.body == r.Body && !reqbody.Received(r)
 }
 
 // maxReadAhead is the size of the largest body that is read before a request waits.

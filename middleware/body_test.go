@@ -172,11 +172,13 @@ func TestDenyFuncReadsTheBody(t *testing.T) {
 // ParseForm rejects more than 10 MB unless the body is an http.MaxBytesReader.
 func TestOuterMaxBytesReaderRaisesFormLimit(t *testing.T) {
 	const size = 11 << 20
-	r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader("text="+strings.Repeat("x", size)))
-	r.Header.Set("X-User-ID", "u1")
-	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-	var got int
-	guarded := wrap(newGuard(t, memlock.New()), func(_ http.ResponseWriter, r *http.Request) { got = len(r.PostFormValue("text")) })
-	http.MaxBytesHandler(guarded, 2*size).ServeHTTP(httptest.NewRecorder(), r)
-	assert.Equal(t, size, got)
+	for _, g := range []*middleware.Guard{newGuard(t, memlock.New()), newGuard(t, memlock.New(), withRecords())} {
+		r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader("text="+strings.Repeat("x", size)))
+		r.Header.Set("X-User-ID", "u1")
+		r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+		var got int
+		guarded := wrap(g, func(_ http.ResponseWriter, r *http.Request) { got = len(r.PostFormValue("text")) })
+		http.MaxBytesHandler(guarded, 2*size).ServeHTTP(httptest.NewRecorder(), r)
+		assert.Equal(t, size, got)
+	}
 }

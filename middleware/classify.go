@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/reqlock/reqlock/internal/fingerprint"
+	"github.com/reqlock/reqlock/internal/reqbody"
 	"github.com/reqlock/reqlock/keyfuncs"
 )
 
@@ -14,6 +15,7 @@ import (
 // which requests are equal to this one, and whether it is joined or recorded.
 func (req *request) classify() (err error) {
 	g, r := req.guard, req.r
+	defer req.buffers.DropCopies()
 	if req.key, err = req.derive("key", g.key); err != nil {
 		return err
 	}
@@ -96,6 +98,9 @@ func (req *request) derive(source string, f keyfuncs.Func) (string, error) {
 // denyInput converts the error of a function that inspects the request, following
 // the rules of [keyfuncs.Func]. serverFault is the reason if the client is not at fault.
 func denyInput(err error, serverFault Reason) error {
+	if errors.Is(err, reqbody.ErrFull) {
+		return deny(Unavailable, "the server is receiving too many large requests", err)
+	}
 	if errors.Is(err, keyfuncs.ErrMissing) || errors.Is(err, keyfuncs.ErrMalformed) {
 		return deny(NoKey, strings.TrimPrefix(err.Error(), "keyfuncs: "), err)
 	}

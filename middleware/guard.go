@@ -21,7 +21,7 @@ type Guard struct {
 	key      keyfuncs.Func
 	fallback *fallbackLocker // nil without WithFallback
 	holds    holdTime
-	bodies   reqbody.Pool
+	bodies   *reqbody.Pool
 	routes   sync.Map // route name to *telemetry.Route
 	problems degrade.Reporter
 }
@@ -39,7 +39,7 @@ func NewGuard(locks lock.Locker, key keyfuncs.Func, opts ...Option) (*Guard, err
 	if err := errors.Join(required("the lock.Locker", locks), required("the key function", key), err); err != nil {
 		return nil, err
 	}
-	g := &Guard{config: c, locks: locks, key: key, bodies: reqbody.Pool{Size: max(bodyMemory, c.maxQuotaBody)}}
+	g := &Guard{config: c, locks: locks, key: key, bodies: reqbody.NewPool(c.maxBody, c.bodyMemory)}
 	g.problems.Observer = c.observer
 	if c.fallbackLocks != nil {
 		g.fallback = newFallbackLocker(locks, c.fallbackLocks, c.observer)
@@ -82,6 +82,7 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 		return false
 	}
 	req := request{guard: g, client: w, r: r, next: next, body: r.Body, arrived: time.Now(), details: g.newDetails(r)}
+	defer req.buffers.Close()
 	if err := req.classify(); err != nil {
 		return req.respond(req.reject(err))
 	}
@@ -89,7 +90,10 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 		return req.respond(out)
 	}
 	if req.joinable {
-		return req.respond(new(req).join()) // a copy, so that only joinable requests escape to the heap
+		joining := new(req) // a copy, so that only joinable requests escape to the heap
+		req.buffers = reqbody.Account{}
+		defer joining.buffers.Close()
+		return req.respond(joining.join())
 	}
 	return req.respond(req.execute(r.Context(), w, req.lockOptions(), nil))
 }
@@ -103,7 +107,6 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	req.ctx, req.w, req.run = ctx, w, run
 	defer req.detach().end()
 
-	defer req.releaseBody()
 	if err := req.planQuota(); err != nil {
 		return req.reject(err)
 	}

@@ -14,7 +14,7 @@ func (req *request) runHandler() outcome {
 	req.announce()
 	req.cause = ErrRunFailed // unless the handler returns
 	w, r := req.w, req.r.WithContext(req.handlerContext())
-	r.Body = req.body
+	r.Body = req.handlerBody()
 	if req.claim != nil {
 		w = req.claim.Writer(w)
 	}

@@ -36,10 +36,10 @@ type config struct {
 	resumer      Resumer
 	streamCaller keyfuncs.Func // argument of WithResume
 
-	caller                keyfuncs.Func
-	ignoredHeaders        []string
-	fingerprint           func(*http.Request, []byte) (string, error)
-	maxBody, maxQuotaBody int64
+	caller              keyfuncs.Func
+	ignoredHeaders      []string
+	fingerprint         func(*http.Request, []byte) (string, error)
+	maxBody, bodyMemory int64
 }
 
 // DefaultWait is the default of [WithWait].
@@ -47,11 +47,10 @@ const DefaultWait = 3 * time.Second
 
 func newConfig(opts []Option) (config, error) {
 	c := config{
-		acquire:      lock.Options{Wait: DefaultWait},
-		deny:         ProblemJSON,
-		observer:     lock.LogTo(nil),
-		maxBody:      keyfuncs.MaxBody,
-		maxQuotaBody: 32 << 20,
+		acquire:  lock.Options{Wait: DefaultWait},
+		deny:     ProblemJSON,
+		observer: lock.LogTo(nil),
+		maxBody:  defaultMaxBody,
 	}
 	var errs []error
 	for i, opt := range opts {
@@ -131,25 +130,6 @@ func WithInterrupt(grace time.Duration) Option {
 		err = fmt.Errorf("middleware: WithInterrupt: grace of %v: must be positive", grace)
 	}
 	return option(err, func(c *config) { c.grace = grace })
-}
-
-// WithMaxBody sets how many bytes of a request body the guard reads into memory.
-//
-// [WithJoin], [WithReplay] and [WithInterrupt] read up to [keyfuncs.MaxBody], 1 MiB,
-// by default. A request with a longer body equals no other request. The same holds
-// for a body of unknown length that the key function has not read. With WithReplay
-// and an Idempotency-Key, the guard reads a body of unknown length too, and rejects
-// a longer body as [BodyTooLarge].
-//
-// A token quota (see [WithQuota]) reads up to 32 MiB by default. Beyond their first
-// MiB, these bodies can occupy 256 MiB per Guard. A request that needs more is
-// rejected as [Unavailable].
-func WithMaxBody(n int64) Option {
-	var err error
-	if n < 0 {
-		err = fmt.Errorf("middleware: WithMaxBody: %d: must not be negative", n)
-	}
-	return option(err, func(c *config) { c.maxBody, c.maxQuotaBody = n, n })
 }
 
 // WithSkip passes a request directly to the handler if skip returns true. OPTIONS

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/reqbody"
 	"github.com/reqlock/reqlock/internal/telemetry"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -18,6 +19,7 @@ type request struct {
 	r       *http.Request       // request that was passed to Serve
 	next    http.Handler
 	body    io.ReadCloser // replacement for r.Body; see installBody
+	buffers reqbody.Account
 	arrived time.Time
 	details *telemetry.Details // nil without WithObserver
 
@@ -48,7 +50,6 @@ type request struct {
 
 	// planQuota and reserve
 	spending          Spending             // nil if no limit applies
-	pooled            int64                // bytes taken from guard.bodies
 	reserving         <-chan reserveResult // pending result of startReserve, or nil
 	settling          <-chan lock.Settled  // pending result of startSettle, or nil
 	planned, reserved bool

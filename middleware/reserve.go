@@ -3,13 +3,17 @@ package middleware
 import (
 	"context"
 	"errors"
+	"net/http"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/reqbody"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// bodyMemory is the total size of the large bodies that one Guard buffers for quotas.
-const bodyMemory = 256 << 20
+var estimateByLength = degrade.Problem{
+	Feature: degrade.Quota, Cause: "body_too_large",
+	Message: "a request body is too large to read, so its tokens are estimated from its length: raise WithMaxBody",
+}
 
 // planQuota asks the Budget, once per request, what the request will spend. It runs
 // before acquire so that a slow upload does not hold the key.
@@ -19,16 +23,16 @@ func (req *request) planQuota() (err error) {
 		return nil
 	}
 	defer req.restoreBody(req.installBody())
-	var pooled int64 // a local variable, because req must not escape to the heap
-	defer func() { req.pooled = pooled }()
+	defer req.buffers.DropCopies()
 	req.spending, err = g.budget.Plan(r, func() ([]byte, error) {
-		body, taken, err := g.bodies.Peek(r, g.maxQuotaBody)
-		pooled += taken
+		body, err := reqbody.Peek(r, g.bodies.MaxBody())
 		switch {
 		case errors.Is(err, reqbody.ErrConsumed):
 			return body, nil // the handler can read only this part too
-		case errors.Is(err, reqbody.ErrPoolFull):
-			return nil, deny(Unavailable, "the server is receiving too many large requests", err)
+		case errors.Is(err, reqbody.ErrFull):
+			return nil, denyInput(err, QuotaFailed)
+		case is[*http.MaxBytesError](err) && r.ContentLength >= 0:
+			g.problems.Report(r.Context(), estimateByLength, nil)
 		}
 		return body, err
 	})
@@ -36,12 +40,6 @@ func (req *request) planQuota() (err error) {
 		return err
 	}
 	return denyInput(err, QuotaFailed)
-}
-
-// releaseBody returns the memory that planQuota has taken for a large body.
-func (req *request) releaseBody() {
-	req.guard.bodies.Release(req.pooled)
-	req.pooled = 0
 }
 
 // reserve takes the planned amount from the budget.

@@ -25,6 +25,7 @@ func (g *Guard) Resume(w http.ResponseWriter, r *http.Request) {
 		panic("middleware: Guard.Resume: the guard does not have WithResume")
 	}
 	req := request{guard: g, client: w, r: r, body: r.Body, arrived: time.Now(), details: g.newDetails(r)}
+	defer req.buffers.Close()
 	req.respond(req.resume())
 }
 

@@ -22,10 +22,13 @@ func DefaultLimit() int64 { return Process() / 4 }
 // reached [DefaultLimit]. With another limit, only the Pool's own bytes are compared with it.
 func (t *Total) NewPool(limit int64) *Pool {
 	if limit == 0 {
-		return &Pool{total: t, used: &t.used, limit: DefaultLimit()}
+		return t.NewSharedPool(DefaultLimit())
 	}
 	return &Pool{total: t, used: new(atomic.Int64), limit: limit}
 }
+
+// NewSharedPool returns a Pool that is full when t has reached limit.
+func (t *Total) NewSharedPool(limit int64) *Pool { return &Pool{total: t, used: &t.used, limit: limit} }
 
 // A Pool counts bytes against a limit. Its methods are safe for concurrent use.
 type Pool struct {

@@ -11,7 +11,10 @@ import (
 // WithUsage returns the request's JSON with stream_options.include_usage set to true and no
 // other change. It returns nil if the response reports usage anyway, or if the API is not known
 // to accept the option.
-func (r Request) WithUsage() (body io.Reader, length int64) {
+//
+// Call WithUsage once. Afterwards r does not keep the body in memory.
+func (r *Request) WithUsage() (body io.Reader, length int64) {
+	defer func() { r.body, r.edits = nil, nil }()
 	if len(r.edits) == 0 {
 		return nil, 0
 	}

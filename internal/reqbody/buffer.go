@@ -1,135 +1,145 @@
-// Package reqbody reads a request body ahead of the handler. Key functions, the
-// guard and quotas share one buffer per request, and the handler still reads the
-// original bytes.
 package reqbody
 
 import (
-	"bytes"
-	"errors"
 	"io"
 	"net/http"
-	"sync/atomic"
+	"sync"
 )
 
-// ErrConsumed reports that outer middleware has read all or part of the body, and
-// that the content is not available elsewhere.
-var ErrConsumed = errors.New("outer middleware has read the request body")
-
-// Peek returns the whole body of r, which the caller must not modify. It replaces
-// r.Body with a [Buffer]. Later calls reuse that Buffer, and extend it if their
-// limit is higher. If outer middleware has consumed the body, Peek takes the
-// content from [WithCached] or from the parsed form.
+// A Buffer is a request body that can be read ahead. It returns the same bytes as the
+// original, and then the same error. Only Close may be called concurrently with Read.
 //
-// The error is a [*http.MaxBytesError] if the body is longer than limit,
-// [ErrConsumed], or the error of the body. With ErrConsumed, Peek returns the part
-// that was still unread. In every case r.Body reads as it would have without Peek.
-func Peek(r *http.Request, limit int64) ([]byte, error) {
-	return peek(r, limit, func(int64) bool { return true })
+// A large body is freed when it has been read or closed. A small body stays, so that a
+// handler can still call a key function after it has read the body.
+type Buffer struct {
+	body      io.ReadCloser
+	source    source // valid if peeked
+	err       error  // error of body after data; nil if body has more
+	maxBody   int64  // limit of the guard; 0 outside a guard
+	previous  *Buffer
+	peeked    bool
+	validJSON bool // whether PeekJSON has accepted the content
+
+	mu                   sync.Mutex // orders Read, Close and the end of the request
+	data                 []byte     // bytes read ahead
+	offset               int        // read position in data
+	decompressed         []byte     // cached result of Decompress
+	pool                 *Pool      // nil outside a guard
+	dataBytes, copyBytes int64      // bytes counted in pool
+	spent                bool       // whether data has been freed
+	closed               bool
 }
 
-func peek(r *http.Request, limit int64, mayGrow func(size int64) bool) ([]byte, error) {
-	if r.Body == nil || r.Body == http.NoBody {
-		if r.ContentLength == 0 {
-			return nil, nil
+// fill reads until the body ends or the buffer holds more than limit bytes. The error is [ErrFull].
+func (b *Buffer) fill(limit, maxCapacity, declared int64) error {
+	for b.err == nil && !b.spent && int64(len(b.data)) <= limit {
+		if len(b.data) == cap(b.data) {
+			size := nextCapacity(b.data, maxCapacity)
+			if declared >= int64(len(b.data)) {
+				size = min(size, declared)
+			}
+			if err := b.countData(size, declared); err != nil {
+				return err
+			}
+			b.data = grow(b.data, size)
 		}
-		return recoverContent(r, source{}, nil, limit)
+		b.data, b.err = readMore(b.data, b.body)
 	}
-	b, ok := r.Body.(*Buffer)
-	if (!ok || b.err == nil) && r.ContentLength > limit {
-		// Read nothing, because the client may be waiting for "100 Continue".
-		return nil, &http.MaxBytesError{Limit: limit}
+	return nil
+}
+
+const firstCapacity = 4 << 10
+
+// nextCapacity depends on the bytes that have arrived, because a client can declare any length.
+func nextCapacity(full []byte, limit int64) int64 {
+	return min(max(2*int64(len(full)-1), firstCapacity), limit)
+}
+
+// grow returns a copy of p with room for size bytes, and one more to detect the end.
+func grow(p []byte, size int64) []byte { return append(make([]byte, 0, size+1), p...) }
+
+func readMore(p []byte, r io.Reader) ([]byte, error) {
+	n, err := r.Read(p[len(p):cap(p)])
+	return p[:len(p)+n], err
+}
+
+func (b *Buffer) Read(p []byte) (int, error) {
+	if n, err := b.readBuffered(p); n > 0 || err != nil || len(p) == 0 {
+		return n, err
 	}
-	if !ok {
-		b = &Buffer{body: r.Body, source: inspect(r.Body)}
-		r.Body = b
-	}
+	return b.body.Read(p)
+}
+
+func (b *Buffer) readBuffered(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
 	switch {
-	case !b.fill(limit, r.ContentLength, mayGrow):
-		return nil, ErrPoolFull
-	case int64(len(b.data)) > limit:
-		return nil, &http.MaxBytesError{Limit: limit}
-	case b.err == io.EOF && b.source.isWhole(r, b.data):
-		return b.data[:len(b.data):len(b.data)], nil
-	case b.err == io.EOF, b.bypassed, errors.Is(b.err, http.ErrBodyReadAfterClose):
-		return recoverContent(r, b.source, b.data, limit)
-	default:
-		return nil, b.err
+	case b.closed:
+		return 0, http.ErrBodyReadAfterClose
+	case b.offset < len(b.data):
+		n := copy(p, b.data[b.offset:])
+		// A JSON decoder stops after the last byte, and never reads io.EOF.
+		if b.offset += n; b.offset == len(b.data) && len(b.data) > SmallBody {
+			b.freeLocked()
+		}
+		return n, nil
+	case b.err == nil && b.peeked: // the reader continues past data, which can then never be whole
+		b.freeLocked()
+	}
+	return 0, b.err
+}
+
+// Close closes the original body.
+func (b *Buffer) Close() error {
+	b.endReading()
+	return b.body.Close()
+}
+
+func (b *Buffer) endReading() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.closed = true; len(b.data) > SmallBody {
+		b.freeLocked()
 	}
 }
 
-// Received reports whether the body of r is known to have arrived completely, so
-// that [Peek] will not wait for the client.
-func Received(r *http.Request) bool {
-	return InMemory(r.Body) || len(r.PostForm) > 0 || hasParts(r.MultipartForm) || cached(r) != nil
-}
-
-// InMemory reports whether body is absent or has been buffered to its end.
-func InMemory(body io.ReadCloser) bool {
-	b, ok := body.(*Buffer)
-	return ok && b.err != nil || body == nil || body == http.NoBody
+func (b *Buffer) freeLocked() {
+	b.data, b.decompressed, b.validJSON, b.spent = nil, nil, false, true
+	_ = b.countLocked(0, 0, 0) // a smaller size always fits
 }
 
 // Reopen returns an independent reader from the first byte if body is completely
 // buffered. Otherwise it returns body.
 func Reopen(body io.ReadCloser) io.ReadCloser {
-	if b, ok := body.(*Buffer); ok && b.err == io.EOF {
-		return io.NopCloser(bytes.NewReader(b.data))
+	b, ok := body.(*Buffer)
+	if !ok || b.err != io.EOF {
+		return body
 	}
-	return body
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return &Buffer{body: http.NoBody, source: b.source, err: io.EOF, maxBody: b.maxBody, peeked: true, data: b.data, spent: b.spent}
 }
 
-// A Buffer is a request body that was read ahead. It returns the same bytes as the
-// original, and then the same error. Only Close may be called concurrently with Read.
-type Buffer struct {
-	body     io.ReadCloser
-	source   source
-	data     []byte // bytes read ahead
-	err      error  // error of body after data; nil if body has more
-	offset   int    // read position in data
-	bypassed bool   // whether Read has continued past data, which then cannot be extended
-	json     []byte // cached result of PeekJSON
-	closed   atomic.Bool
-}
-
-// fill reads until the body ends or the buffer holds more than limit bytes.
-// It returns false if mayGrow refuses the memory.
-func (b *Buffer) fill(limit, declared int64, mayGrow func(size int64) bool) bool {
-	for b.err == nil && !b.bypassed && int64(len(b.data)) <= limit {
-		if have := int64(len(b.data)); len(b.data) == cap(b.data) {
-			// Grow with the bytes that arrive, because a client can declare any length.
-			size := min(max(2*have, 4<<10), limit)
-			if declared >= have {
-				size = min(size, declared)
-			}
-			if !mayGrow(size) {
-				return false
-			}
-			b.data = append(make([]byte, 0, size+1), b.data...) // one more byte to detect the end
-		}
-		var n int
-		n, b.err = b.body.Read(b.data[len(b.data):cap(b.data)])
-		b.data = b.data[:len(b.data)+n]
+// Replace returns a body with the length bytes of content, which can refer to the buffer of
+// original. That buffer is freed as if the handler had read it.
+func Replace(original io.ReadCloser, content io.Reader, length int64) io.ReadCloser {
+	if b, ok := original.(*Buffer); ok && len(b.data) > SmallBody {
+		content = &replacement{b, content, length}
 	}
-	return true
+	return io.NopCloser(content)
 }
 
-func (b *Buffer) Read(p []byte) (int, error) {
-	switch {
-	case b.closed.Load():
-		return 0, http.ErrBodyReadAfterClose
-	case b.offset < len(b.data):
-		n := copy(p, b.data[b.offset:])
-		b.offset += n
-		return n, nil
-	case b.err != nil:
-		return 0, b.err
+type replacement struct {
+	original *Buffer
+	content  io.Reader
+	unread   int64
+}
+
+func (r *replacement) Read(p []byte) (int, error) {
+	n, err := r.content.Read(p)
+	if r.unread -= int64(n); r.unread == 0 {
+		r.content = http.NoBody
+		r.original.endReading()
 	}
-	b.bypassed = true
-	return b.body.Read(p)
-}
-
-// Close closes the original body.
-func (b *Buffer) Close() error {
-	b.closed.Store(true)
-	return b.body.Close()
+	return n, err
 }

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"compress/gzip"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"mime"
@@ -19,64 +18,85 @@ type FormatError string
 
 func (e FormatError) Error() string { return string(e) }
 
-// PeekJSON combines [Peek] and [DecodeJSON], and decodes each body only once. It
-// returns nil for an empty body. Of a consumed body it decodes the unread part,
-// because the handler will read that part.
-func PeekJSON(r *http.Request, limit int64) ([]byte, error) {
-	raw, err := Peek(r, limit)
+// PeekContent combines [Peek] and [Decompress], up to [Limit]. Of a consumed body it returns
+// the unread part, because the handler will read that part.
+func PeekContent(r *http.Request) ([]byte, error) {
+	raw, err := Peek(r, Limit(r))
 	if len(raw) == 0 {
 		return nil, err
 	}
-	b, ok := r.Body.(*Buffer)
-	if !ok {
-		return DecodeJSON(r.Header, raw, limit)
-	}
-	if b.json != nil && int64(len(b.json)) <= limit {
-		return b.json, nil
-	}
-	b.json, err = DecodeJSON(r.Header, raw, limit)
-	return b.json, err
+	return Decompress(r, raw)
 }
 
-// DecodeJSON returns raw as valid UTF-8 JSON: decompressed, and without a byte
-// order mark. The errors are those of [Decompress].
-func DecodeJSON(h http.Header, raw []byte, limit int64) ([]byte, error) {
-	text, err := Decompress(h, raw, limit)
-	if err != nil {
+// PeekJSON is like [PeekContent], but returns valid UTF-8 JSON without a byte order mark, or
+// nil for an empty body. It validates each body only once.
+func PeekJSON(r *http.Request) ([]byte, error) {
+	text, err := PeekContent(r)
+	if text == nil {
 		return nil, err
 	}
 	text = bytes.TrimPrefix(text, []byte("\xef\xbb\xbf"))
 	// json.Valid bounds the nesting depth, but accepts invalid UTF-8. Decoders
 	// replace such bytes, so different inputs would become one value.
-	if utf8.Valid(text) && json.Valid(text) {
-		return text, nil
+	b := bufferOf(r)
+	if b.validJSON = b.validJSON || utf8.Valid(text) && json.Valid(text); !b.validJSON {
+		return nil, explainInvalidJSON(r.Header, text)
 	}
-	if err := CheckEncoding(h); err != nil {
-		return nil, err
-	}
-	if charset := foreignCharset(h, text); charset != "" {
-		return nil, FormatError("the body must be encoded in UTF-8, not " + charset)
-	}
-	return nil, FormatError("the body is not valid JSON")
+	return text, nil
 }
 
-// Decompress returns the content of a gzip body. It returns any other body
-// unchanged, because middleware that decompresses often leaves Content-Encoding in
-// place. The error is a [FormatError], or a [*http.MaxBytesError] if the content is
-// longer than limit.
-func Decompress(h http.Header, raw []byte, limit int64) ([]byte, error) {
-	if !bytes.HasPrefix(raw, []byte("\x1f\x8b")) || !isGzip(contentEncoding(h)) {
+// bufferOf returns the Buffer of r, or a temporary one if outer middleware has removed the body.
+func bufferOf(r *http.Request) *Buffer {
+	if b, ok := r.Body.(*Buffer); ok {
+		return b
+	}
+	return new(Buffer)
+}
+
+func explainInvalidJSON(h http.Header, text []byte) error {
+	if err := CheckEncoding(h); err != nil {
+		return err
+	}
+	if charset := foreignCharset(h, text); charset != "" {
+		return FormatError("the body must be encoded in UTF-8, not " + charset)
+	}
+	// encoding/json has no error value for its depth limit.
+	if err := json.Unmarshal(text, new(struct{})); err != nil && strings.Contains(err.Error(), "max depth") {
+		return FormatError("the JSON is nested too deeply: the depth limit is 10000")
+	}
+	return FormatError("the body is not valid JSON")
+}
+
+// Decompress returns the content of raw, the result of [Peek], if it is gzip. It returns any
+// other body unchanged, because middleware that decompresses often leaves Content-Encoding in
+// place. The error is a [FormatError], [ErrFull], or a [*http.MaxBytesError] if the content is
+// longer than [Limit].
+func Decompress(r *http.Request, raw []byte) (content []byte, err error) {
+	if !bytes.HasPrefix(raw, []byte("\x1f\x8b")) || !isGzip(contentEncoding(r.Header)) {
 		return raw, nil
 	}
-	var content []byte
+	b, limit := bufferOf(r), Limit(r)
+	if b.decompressed == nil || int64(len(b.decompressed)) > limit {
+		b.decompressed, err = b.gunzip(raw, limit)
+	}
+	return b.decompressed, err
+}
+
+func (b *Buffer) gunzip(raw []byte, limit int64) (content []byte, err error) {
 	zr, err := gzip.NewReader(bytes.NewReader(raw))
-	if err == nil {
-		content, err = io.ReadAll(http.MaxBytesReader(nil, zr, limit))
+	for err == nil {
+		if len(content) == cap(content) {
+			size := nextCapacity(content, limit)
+			if err := b.countCopy(size); err != nil {
+				return nil, err
+			}
+			content = grow(content, size)
+		}
+		if content, err = readMore(content, zr); int64(len(content)) > limit {
+			return nil, &http.MaxBytesError{Limit: limit}
+		}
 	}
-	if tooLarge, ok := errors.AsType[*http.MaxBytesError](err); ok {
-		return nil, tooLarge
-	}
-	if err != nil {
+	if err != io.EOF {
 		return nil, FormatError("the body is not valid gzip")
 	}
 	return content, nil

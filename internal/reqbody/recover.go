@@ -24,17 +24,20 @@ func cached(r *http.Request) []byte {
 }
 
 // recoverContent returns the content of a body that outer middleware has consumed.
-// rest is the part that was still unread.
-func recoverContent(r *http.Request, src source, rest []byte, limit int64) (content []byte, err error) {
+func (b *Buffer) recoverContent(r *http.Request, limit int64) (content []byte, err error) {
+	rest := b.data // the part that was still unread
 	mediaType, params, _ := mime.ParseMediaType(r.Header.Get("Content-Type"))
 	switch body := cached(r); {
 	case len(bytes.TrimSpace(rest)) > 0: // no copy includes this part
 		return rest, ErrConsumed
-	case len(body) > 0 && src.explainsLength(r, body):
+	case len(body) > 0 && b.source.explainsLength(r, body):
 		content = body
 	case mediaType == "application/x-www-form-urlencoded" && len(r.PostForm) > 0:
 		content = []byte(r.PostForm.Encode())
 	case mediaType == "multipart/form-data" && hasParts(r.MultipartForm):
+		if err := b.countCopy(min(contentSize(r.MultipartForm), limit)); err != nil {
+			return nil, err
+		}
 		if content, err = encodeMultipart(r.MultipartForm, params["boundary"], limit); err != nil {
 			return rest, ErrConsumed
 		}
@@ -52,10 +55,25 @@ func hasParts(form *multipart.Form) bool {
 	return form != nil && len(form.Value)+len(form.File) > 0
 }
 
+func contentSize(form *multipart.Form) (size int64) {
+	for _, values := range form.Value {
+		for _, value := range values {
+			size += int64(len(value))
+		}
+	}
+	for _, files := range form.File {
+		for _, file := range files {
+			size += file.Size
+		}
+	}
+	return size
+}
+
 // encodeMultipart encodes form in a fixed order. It truncates files once the
 // result is longer than limit.
 func encodeMultipart(form *multipart.Form, boundary string, limit int64) ([]byte, error) {
 	var out bytes.Buffer
+	out.Grow(int(min(contentSize(form), limit)) + firstCapacity) // with room for the headers
 	w := multipart.NewWriter(&out)
 	if err := w.SetBoundary(boundary); err != nil {
 		return nil, err

@@ -12,8 +12,8 @@ import (
 //
 // Content-Length usually shows whether a body is whole. It does not if the body is
 // chunked, or if outer middleware has decompressed it. net/http has no API for
-// these cases, so this file reads the state of the standard library's readers by
-// reflection. An unknown type or field yields no information. The tests fail if a
+// these cases, so this file reads the state of the standard library's and quic-go's readers
+// by reflection. An unknown type or field yields no information. The tests fail if a
 // Go release renames one.
 type source struct {
 	kind     sourceKind
@@ -67,12 +67,22 @@ func inspect(body io.Reader) source {
 			return source{kind: network, started: anySet(v, "sawEOF") || anySet(field(v, "src"), "n", "buf", "checkEnd")}
 		case "http.http2requestBody", "http2.requestBody":
 			return source{received: field(field(v, "stream"), "bodyBytes")}
+		case "http3.requestBody": // quic-go; without a length, the counter falls from 0
+			remaining := field(v, "remainingContentLength")
+			if !remaining.CanInt() {
+				return source{}
+			}
+			return source{kind: network, started: remaining.Int() < 0}
 		case "bytes.Reader", "strings.Reader", "bytes.Buffer":
 			return source{kind: memory, started: anySet(v, "i", "off")}
 		case "gzip.Reader":
 			return source{kind: decompressor, started: anySet(v, "size")}
-		case "reqbody.Buffer": // of an outer guard
-			started := anySet(v, "offset") || anySet(field(v, "source"), "started")
+		case "reqbody.Buffer": // of an outer guard, or wrapped by a callback
+			if !anySet(v, "peeked") {
+				v = field(v, "body")
+				continue
+			}
+			started := anySet(v, "offset", "spent") || anySet(field(v, "source"), "started")
 			return source{kind: sourceKind(field(field(v, "source"), "kind").Int()), started: started}
 		default:
 			inner := unwrap(v)

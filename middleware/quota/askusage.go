@@ -1,9 +1,10 @@
 package quota
 
 import (
-	"io"
 	"net/http"
 	"strconv"
+
+	"github.com/reqlock/reqlock/internal/reqbody"
 )
 
 // askForUsage returns a request whose response reports its usage and is not compressed.
@@ -17,7 +18,7 @@ func (s *spending) askForUsage(r *http.Request) (_ *http.Request, bodyChanged bo
 	r = r.Clone(r.Context())
 	r.Header.Del("Accept-Encoding")
 	if bodyChanged {
-		r.Body, r.ContentLength = io.NopCloser(body), length
+		r.Body, r.ContentLength = reqbody.Replace(r.Body, body, length), length
 		if r.Header.Get("Content-Length") != "" {
 			r.Header.Set("Content-Length", strconv.FormatInt(length, 10))
 		}
