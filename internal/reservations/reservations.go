@@ -65,9 +65,9 @@ type Reply struct {
 	// Wait is after how long it would not be, if no more is spent: more than 0. It is Never
 	// where N is too small, and Unknown of Slots, which are free when others end.
 	Wait time.Duration
-	// Held says that others have reserved what is in the way, and may give it back when they
-	// end: of Slots, and of Tokens where there are enough without what is reserved. Never false
-	// where that is so, but of a window that slides it may be true where it is not.
+	// Held reports that only running reservations cause the denial, so the request may fit when
+	// they end. It can be wrongly true for a sliding window. If many reservations are running, a
+	// store can use totals that are a second old.
 	Held bool
 }
 

@@ -1,35 +1,14 @@
 package reservations
 
-import (
-	"slices"
-	"time"
-)
+import "time"
 
-// A Subject is what a [Store] has of one: what it has spent, and its reservations. It is
-// what a store in memory keeps, and says what the others reply. The time is an argument, in
-// milliseconds since 1970, that may jump. The zero value has spent nothing. Methods are not
-// to be called concurrently.
+// A Subject holds the counters and reservations of one subject. The memory store uses it, and
+// it is the model for the other stores. Times are milliseconds since 1970, and can jump. The
+// zero value has spent nothing. A Subject is not safe for concurrent use.
 type Subject struct {
 	counts map[string]count // by name of the limit
-	holds  map[string]*hold // by ID
-	first  int64            // no hold lapses before
-	last   int64            // nor after
-	until  int64            // by then nothing counts any more
-}
-
-// A hold is a reservation that is there.
-type hold struct {
-	lapses  int64
-	refused bool // it was cancelled before it came
-	tokens  int64
-	counted []counted
-}
-
-// counted says where a reservation was.
-type counted struct {
-	kind  Kind
-	name  string
-	start int64 // of the window
+	holds  holdSet
+	until  int64 // time after which no counter matters
 }
 
 // need returns what r needs of l.
@@ -40,11 +19,11 @@ func (l Limit) need(r Reservation) int64 {
 	return 1
 }
 
-// Reserve is as [Store] says. So is look, which has nothing reserved.
+// Reserve follows the rules of [Store]. If look is true, it reserves nothing.
 func (s *Subject) Reserve(now int64, r Reservation, look bool) Reply {
-	s.sweep(now, r.TTL.Milliseconds())
-	made := s.holds[r.ID] != nil
-	slots := s.slots(now)
+	s.holds.advance(now, r.TTL.Milliseconds())
+	made := s.holds.byID[r.ID] != nil
+	slots := int64(len(s.holds.live))
 	reply := Reply{Denied: -1}
 	counts, windows := make([]count, len(r.Limits)), make([]window, len(r.Limits))
 	for i, l := range r.Limits {
@@ -53,7 +32,7 @@ func (s *Subject) Reserve(now int64, r Reservation, look bool) Reply {
 			windows[i] = l.window(now)
 			stored := s.counts[l.Name]
 			counts[i] = stored.at(windows[i])
-			if counts[i].start < stored.start { // the clock was set back: from now on it is to fade
+			if counts[i].start < stored.start { // the clock was set back, so the count must decay from now on
 				s.counts[l.Name] = counts[i]
 			}
 			spent = l.spent(counts[i], now)
@@ -88,26 +67,16 @@ func (s *Subject) Reserve(now int64, r Reservation, look bool) Reply {
 		reply.Standings = append(reply.Standings, st)
 	}
 	if reply.Denied >= 0 {
-		reply.Held = s.held(now, r, reply)
+		reply.Held = s.held(r, reply)
 	}
 	return reply
 }
 
-// longer says whether a Wait is longer than another.
+// longer reports whether a Wait is longer than another.
 func longer(a, b time.Duration) bool { return b != Never && (a == Never || a > b) }
 
-// slots counts the reservations that have not lapsed.
-func (s *Subject) slots(now int64) (n int64) {
-	for _, h := range s.holds {
-		if h.lapses > now {
-			n++
-		}
-	}
-	return n
-}
-
-// held says whether what is in the way of r, as reply has it, is only reserved.
-func (s *Subject) held(now int64, r Reservation, reply Reply) bool {
+// held reports whether only running reservations cause the denial in reply.
+func (s *Subject) held(r Reservation, reply Reply) bool {
 	l := r.Limits[reply.Denied]
 	if reply.Wait == Never || l.Kind == Requests {
 		return false
@@ -115,23 +84,14 @@ func (s *Subject) held(now int64, r Reservation, reply Reply) bool {
 	if l.Kind == Slots {
 		return true
 	}
-	var sum int64
-	for _, h := range s.holds {
-		if h.lapses > now && slices.ContainsFunc(h.counted, func(c counted) bool { return c.kind == Tokens && c.name == l.Name }) {
-			sum += h.tokens
-		}
-	}
-	return r.Tokens <= l.N-reply.Standings[reply.Denied].Spent+sum
+	return r.Tokens <= l.N-reply.Standings[reply.Denied].Spent+s.holds.liveTokens[l.Name]
 }
 
 func (s *Subject) reserve(now int64, r Reservation, counts []count, windows []window) {
 	if s.counts == nil {
 		s.counts = make(map[string]count)
 	}
-	if s.holds == nil {
-		s.holds = make(map[string]*hold)
-	}
-	h := &hold{tokens: r.Tokens}
+	h := &hold{id: r.ID, tokens: r.Tokens, lapses: now + r.TTL.Milliseconds()}
 	for i, l := range r.Limits {
 		if l.Kind != Slots {
 			s.counts[l.Name] = counts[i]
@@ -139,68 +99,35 @@ func (s *Subject) reserve(now int64, r Reservation, counts []count, windows []wi
 			h.counted = append(h.counted, counted{l.Kind, l.Name, counts[i].start})
 		}
 	}
-	s.hold(r.ID, h, now+r.TTL.Milliseconds())
+	s.holds.add(h)
 }
 
-// hold has h last until lapses.
-func (s *Subject) hold(id string, h *hold, lapses int64) {
-	if len(s.holds) == 0 {
-		s.first, s.last = lapses, lapses
-	}
-	s.first, s.last = min(s.first, lapses), max(s.last, lapses)
-	h.lapses = lapses
-	s.holds[id] = h
-}
-
-// sweep lets go of holds that have lapsed long ago, and shortens those that are to last for longer
-// than they can have been made for: the clock was set back. ttl is that of who asks, 0 where
-// it has none.
-func (s *Subject) sweep(now, ttl int64) {
-	ahead := func(lapses int64) bool { return ttl > 0 && lapses > now+2*ttl }
-	gone := func(lapses int64) bool { return lapses <= now-Late.Milliseconds() }
-	if len(s.holds) == 0 || !gone(s.first) && !ahead(s.last) {
-		return
-	}
-	all := s.holds
-	s.holds = make(map[string]*hold, len(all))
-	for id, h := range all {
-		switch {
-		case gone(h.lapses):
-		case ahead(h.lapses):
-			s.hold(id, h, now+ttl)
-		default:
-			s.hold(id, h, h.lapses)
-		}
-	}
-}
-
-// Settle is as [Store] says.
+// Settle follows the rules of [Store].
 func (s *Subject) Settle(now int64, id string, tokens int64) error { return s.end(now, id, 0, tokens) }
 
-// Cancel is as [Store] says.
+// Cancel follows the rules of [Store].
 func (s *Subject) Cancel(now int64, id string) error {
 	err := s.end(now, id, -1, 0)
-	if err != nil { // it may still be on its way, and is to be swept soon
-		if s.holds == nil {
-			s.holds = make(map[string]*hold)
+	if err != nil { // a delayed Reserve can still arrive
+		if old := s.holds.byID[id]; old != nil {
+			s.holds.remove(old)
 		}
-		s.hold(id, &hold{refused: true}, now-Late.Milliseconds()+refusedFor)
+		s.holds.add(&hold{id: id, refused: true, lapses: now - Late.Milliseconds() + refusedFor})
 	}
 	return err
 }
 
-// refusedFor is for how long a reservation is not made that was cancelled before it came, in
-// milliseconds.
+// refusedFor is the time in milliseconds for which an ID is refused after an early Cancel.
 const refusedFor = 10_000
 
-// end ends a reservation, and adds requests to what is counted of those, and of tokens what
-// is not reserved of them.
+// end removes a reservation. It adds requests to the request counters, and replaces the
+// reserved tokens with tokens.
 func (s *Subject) end(now int64, id string, requests, tokens int64) error {
 	h := s.find(now, id)
 	if h == nil {
 		return ErrLapsed
 	}
-	delete(s.holds, id)
+	s.holds.remove(h)
 	for _, in := range h.counted {
 		n := requests
 		if in.kind == Tokens {
@@ -213,25 +140,27 @@ func (s *Subject) end(now int64, id string, requests, tokens int64) error {
 	return nil
 }
 
-// Renew is as [Store] says.
+// Renew follows the rules of [Store].
 func (s *Subject) Renew(now int64, id string, ttl time.Duration) error {
 	h := s.find(now, id)
 	if h == nil {
 		return ErrLapsed
 	}
-	s.hold(id, h, now+ttl.Milliseconds())
+	s.holds.remove(h)
+	h.lapses = now + ttl.Milliseconds()
+	s.holds.add(h)
 	return nil
 }
 
 func (s *Subject) find(now int64, id string) *hold {
-	if h := s.holds[id]; h != nil && !h.refused && h.lapses > now-Late.Milliseconds() {
+	if h := s.holds.byID[id]; h != nil && !h.refused && h.lapses > now-Late.Milliseconds() {
 		return h
 	}
 	return nil
 }
 
-// Over says that nothing is reserved and nothing counts any more.
+// Over reports whether nothing is reserved and nothing counts any more.
 func (s *Subject) Over(now int64) bool {
-	s.sweep(now, 0)
-	return len(s.holds) == 0 && now >= s.until
+	s.holds.advance(now, 0)
+	return len(s.holds.byID) == 0 && now >= s.until
 }

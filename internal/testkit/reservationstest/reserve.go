@@ -167,6 +167,14 @@ func held(t testing.TB, s subject) {
 	is(false, of(1, slots(0)))
 	is(false, of(50, reservations.Limit{Name: "another", Kind: reservations.Tokens, N: 49, Length: long}))
 	require.False(t, s.ask(t, of(1, tokens(100))).Held)
+
+	for range 20 { // enough for a store to cache its total
+		require.Equal(t, -1, s.ask(t, of(1, tokens(200))).Denied)
+	}
+	for range 2 {
+		is(true, of(170, tokens(200)))
+		is(false, of(171, tokens(200)))
+	}
 }
 
 // One that is renewed lasts for longer than it was made for, or for less.

@@ -1,10 +1,11 @@
 -- The common start of the quota scripts. internal/reservations/subject.go implements
 -- the same rules in memory.
 --
--- KEYS[1]  quota  hash with two kinds of fields:
+-- KEYS[1]  quota  hash with three kinds of fields:
 --            <limit name> -> "<window start> <spent> <previous start> <previous spent>"
 --            =<ID>        -> "<tokens>", then " <kind> <limit name> <window start>" for each
 --                            charged limit; or "x" if it was cancelled before it was made
+--            ~<limit name> -> "<second>:<window start> <settled tokens>", a cache for denials
 -- KEYS[2]  held   zset: reservation ID -> expiry time
 -- ARGV[1]  current time, or "" for the server's time
 -- ARGV[2]  reservation ID

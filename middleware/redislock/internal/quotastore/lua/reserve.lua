@@ -87,17 +87,36 @@ local function blocked_by_running()
   if ARGV[arg] ~= 't' or longest_wait < 0 or slots == 0 then
     return ARGV[arg] == 's' and longest_wait >= 0
   end
+  local counted, room = without[2 * denied + 1], tonumber(ARGV[arg + 2]) - tokens
+
+  -- Released scripts keep no total of the running reservations, so this script must add them
+  -- up. If there are many, denials share one result per second and window. An old result errs
+  -- towards "running", because the settled amount rises as reservations end.
+  local cache, version
+  if slots > 16 then
+    cache = '~' .. ARGV[arg + 1]
+    version = format('%d:%s', math.floor(now / 1000), string.match(stored[denied + 2] or '0', '%S+'))
+    local cached_version, settled = string.match(call('HGET', KEYS[1], cache) or '', '(%S+) (%S+)')
+    if cached_version == version then
+      return tonumber(settled) <= room
+    end
+  end
+
   local live = call('ZRANGE', KEYS[2], format('(%d', now), '+inf', 'BYSCORE', 'LIMIT', 0, 1000)
   for i, other in ipairs(live) do
     live[i] = '=' .. other
   end
-  local counted, sum = ' t ' .. ARGV[arg + 1] .. ' ', 0
+  local charged, sum = ' t ' .. ARGV[arg + 1] .. ' ', 0
   for _, record in ipairs(call('HMGET', KEYS[1], unpack(live))) do
-    if record and string.find(record, counted, 1, true) then
+    if record and string.find(record, charged, 1, true) then
       sum = sum + tonumber(string.match(record, '%S+'))
     end
   end
-  return tokens <= tonumber(ARGV[arg + 2]) - without[2 * denied + 1] + sum
+  local settled = counted - math.ceil(sum * (slots / #live)) -- extrapolated above 1,000
+  if cache then -- a full server refuses the write, and must still reply
+    redis.pcall('HSET', KEYS[1], cache, format('%s %d', version, settled))
+  end
+  return settled <= room
 end
 
 for i = 2, #names do
