@@ -37,7 +37,7 @@ func TestInvalidRequests(t *testing.T) {
 		{"POST", "/v1/chat/completions", `{"model":"m","max_tokens":0,"messages":[{}]}`, 400, "", "max_completion_tokens"},
 		{"POST", "/v1/chat/completions", `{"user":"a","user":"b",` + hello[1:], 400, "no_key", ""},
 		{"POST", "/v1/chat/completions", `{"metadata":{"session_id":[]},` + hello[1:], 400, "no_key", ""},
-		{"POST", "/v1/chat/completions", `{"x":"` + strings.Repeat("x", chatapi.MaxBody) + `"}`, 413, "body_too_large", ""},
+		{"POST", "/v1/chat/completions", `{"x":"` + strings.Repeat("x", chatapi.MaxLargeBody) + `"}`, 413, "body_too_large", ""},
 	}
 	for _, tt := range tests {
 		t.Run(tt.method+tt.path+tt.body[:min(len(tt.body), 40)], func(t *testing.T) {
@@ -69,7 +69,7 @@ func TestBodyEncodings(t *testing.T) {
 		{"byte order mark", "", "\uFEFF" + text, 200, "José"},
 		{"gzip", "GZIP", compress("\uFEFF" + text), 200, "José"},
 		{"truncated gzip", "gzip", compress(text)[:30], 400, "gzip"},
-		{"too large after decompression", "gzip", compress(text + strings.Repeat(" ", chatapi.MaxBody)), 413, "body_too_large"},
+		{"too large after decompression", "gzip", compress(text + strings.Repeat(" ", chatapi.MaxLargeBody)), 413, "body_too_large"},
 		{"other compression", "zstd", "\x28\xb5\x2f\xfd", 400, "zstd"},
 		{"Latin-1", "", strings.Replace(text, "é", "\xe9", 1), 400, "Latin-1"},
 		{"UTF-16", "", "\xff\xfe{\x00}\x00", 400, "UTF-16"},

@@ -108,7 +108,7 @@ func TestStopAffectsOnlyTheCallersSession(t *testing.T) {
 		{"session of the path only", body("bob"), []string{"X-User-ID", "alice"}, "t", `{"metadata":{"session_id":"default"}}`, false, 200},
 		{"not JSON", body("bob"), []string{"X-Session-ID", "s"}, "s", `user=bob`, false, 400},
 		{"user twice", body("bob"), []string{"X-Session-ID", "s"}, "s", `{"user":"bob","user":"bob"}`, false, 400},
-		{"too large", body("bob"), []string{"X-Session-ID", "s"}, "s", `{"user":"` + strings.Repeat("x", chatapi.MaxBody) + `"}`, false, 413},
+		{"too large", body("bob"), []string{"X-Session-ID", "s"}, "s", `{"user":"` + strings.Repeat("x", chatapi.MaxLargeBody) + `"}`, false, 413},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

@@ -5,6 +5,7 @@ package chatapi
 import (
 	"bytes"
 	"compress/gzip"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -26,20 +27,40 @@ const (
 // client chooses for the message. The response has the same header.
 const ResumableHeader = "X-Resumable-Message"
 
-// MaxBody limits a request body, before and after decompression.
-const MaxBody = keyfuncs.MaxBody
+const (
+	// MaxLargeBody limits a request body, before and after decompression.
+	MaxLargeBody = 32 << 20
+
+	// MaxBody is the size up to which a body counts towards the server's memory bound only
+	// while it arrives. A larger body counts until its request ends.
+	MaxBody = keyfuncs.MaxBody
+)
 
 // ReadBody returns the request body as UTF-8 text: decompressed, and without a
 // byte order mark. Afterwards r.Body contains that text.
 func ReadBody(w http.ResponseWriter, r *http.Request) ([]byte, *Error) {
-	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, MaxBody))
+	if r.ContentLength > MaxLargeBody {
+		return nil, readError(&http.MaxBytesError{Limit: MaxLargeBody}, "")
+	}
+	memory := new(meter)
+	body, apiErr := readText(w, r, memory)
+	if len(body) > MaxBody {
+		context.AfterFunc(r.Context(), memory.release)
+	} else {
+		memory.release()
+	}
+	return body, apiErr
+}
+
+func readText(w http.ResponseWriter, r *http.Request, memory *meter) ([]byte, *Error) {
+	body, err := memory.readAll(http.MaxBytesReader(w, r.Body, MaxLargeBody))
 	if err != nil {
 		return nil, readError(err, "The request body is incomplete.")
 	}
 	switch encoding := strings.ToLower(strings.Join(r.Header.Values("Content-Encoding"), ", ")); encoding {
 	case "", "identity":
 	case "gzip", "x-gzip":
-		if body, err = gunzip(body); err != nil {
+		if body, err = gunzip(body, memory); err != nil {
 			return nil, readError(err, "The request body is not valid gzip.")
 		}
 		r.Header.Del("Content-Encoding")
@@ -57,21 +78,25 @@ func ReadBody(w http.ResponseWriter, r *http.Request) ([]byte, *Error) {
 	body = bytes.TrimPrefix(body, []byte("\uFEFF"))
 
 	// The guard compares only bodies of known length, so chunked requests need this too.
-	r.Body, r.ContentLength = io.NopCloser(bytes.NewReader(body)), int64(len(body))
+	// MultiReader frees this copy when the guard has read it.
+	r.Body, r.ContentLength = io.NopCloser(io.MultiReader(bytes.NewReader(body))), int64(len(body))
 	return body, nil
 }
 
-func gunzip(compressed []byte) ([]byte, error) {
+func gunzip(compressed []byte, memory *meter) ([]byte, error) {
 	zr, err := gzip.NewReader(bytes.NewReader(compressed))
 	if err != nil {
 		return nil, err
 	}
-	return io.ReadAll(http.MaxBytesReader(nil, zr, MaxBody))
+	return memory.readAll(http.MaxBytesReader(nil, zr, MaxLargeBody))
 }
 
 func readError(err error, otherwise string) *Error {
 	if _, ok := errors.AsType[*http.MaxBytesError](err); ok {
-		return &Error{Status: http.StatusRequestEntityTooLarge, Message: "The request is larger than 1 MiB.", Code: "body_too_large"}
+		return &Error{Status: http.StatusRequestEntityTooLarge, Message: "The request is larger than 32 MiB.", Code: "body_too_large"}
+	}
+	if errors.Is(err, errNoMemory) {
+		return &Error{Status: http.StatusServiceUnavailable, Message: "The server is receiving too many large requests.", Code: "unavailable"}
 	}
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		return &Error{Status: http.StatusRequestTimeout, Message: "The request body did not arrive in time."}
