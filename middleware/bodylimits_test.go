@@ -166,3 +166,8 @@ func TestUncomparedBodiesAreReported(t *testing.T) {
 		{Feature: "join", Cause: "body_length_unknown"},
 	})
 }
+
+func TestBodyMemoryWithoutAUnitIsRejected(t *testing.T) {
+	_, err := middleware.NewGuard(lock.Open, user, middleware.WithBodyMemory(256))
+	assert.ErrorContains(t, err, "WithBodyMemory: 256 bytes")
+}

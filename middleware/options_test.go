@@ -43,7 +43,6 @@ func TestNewGuardRefuses(t *testing.T) {
 		{"nil fingerprint", memlock.New(), user, middleware.WithFingerprint(nil), "WithFingerprint: the function is nil"},
 		{"nil caller", memlock.New(), user, middleware.WithCaller(nil), "WithCaller: the function is nil"},
 		{"wildcard header", memlock.New(), user, middleware.WithIgnoredHeaders("X-*"), `WithIgnoredHeaders: "X-*" is not a header name`},
-		{"tiny body memory", memlock.New(), user, middleware.WithBodyMemory(256), "WithBodyMemory: 256 bytes: must be 0 for the default, or at least 2 MiB"},
 		{"negative body", memlock.New(), user, middleware.WithMaxBody(-1), "WithMaxBody: -1: must not be negative"},
 		{"nil observer", memlock.New(), user, middleware.WithObserver(nil), "WithObserver: the observer is nil"},
 	}

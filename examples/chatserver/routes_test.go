@@ -68,6 +68,7 @@ func TestBodyEncodings(t *testing.T) {
 	}{
 		{"byte order mark", "", "\uFEFF" + text, 200, "José"},
 		{"gzip", "GZIP", compress("\uFEFF" + text), 200, "José"},
+		{"large", "", text + strings.Repeat(" ", 2<<20), 200, "José"},
 		{"truncated gzip", "gzip", compress(text)[:30], 400, "gzip"},
 		{"too large after decompression", "gzip", compress(text + strings.Repeat(" ", chatapi.MaxLargeBody)), 413, "body_too_large"},
 		{"other compression", "zstd", "\x28\xb5\x2f\xfd", 400, "zstd"},

@@ -145,3 +145,27 @@ func each(b *testing.B, n int, do func(context.Context) error) {
 	}
 	all.Wait()
 }
+
+// BenchmarkDenial measures a denial while the subject has many running reservations.
+func BenchmarkDenial(b *testing.B) {
+	stores := map[string]*quota.Budget{
+		"memory": quota.New(nil, func(*http.Request) (string, error) { return "u", nil }, always()),
+		"redis":  openBudget(b, redistest.Start(b)),
+	}
+	for name, budget := range stores {
+		for _, running := range []int64{100, 1000, 10_000} {
+			b.Run(fmt.Sprint(name, "/", running), func(b *testing.B) {
+				subject, limits := rand.Text(), []quota.Limit{quota.Tokens(running, quota.PerMonth(nil))}
+				for range running {
+					r, err := budget.Reserve(b.Context(), subject, limits, 1)
+					require.NoError(b, err)
+					defer r.Cancel(b.Context())
+				}
+				for b.Loop() {
+					_, err := budget.Reserve(b.Context(), subject, limits, 1)
+					require.Error(b, err)
+				}
+			})
+		}
+	}
+}
