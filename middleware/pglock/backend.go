@@ -22,9 +22,9 @@ type backend struct {
 	listener *listener
 	scans    *semaphore.Weighted // the limit of one connection for scans of the whole table
 
-	acquires                                *batcher[map[string]grant]
-	reads                                   *batcher[map[string]lockRow]
-	extends, releases, contends, interrupts *batcher[[]string]
+	acquires                                *batcher[lockcore.Claim, map[string]grant]
+	reads                                   *batcher[lockcore.Claim, map[string]lockRow]
+	extends, releases, contends, interrupts *batcher[lockcore.Claim, []string]
 }
 
 func startBackend(w *workers, db *database, c config) *backend {
@@ -34,12 +34,12 @@ func startBackend(w *workers, db *database, c config) *backend {
 		table:      table,
 		listener:   newListener(db),
 		scans:      semaphore.NewWeighted(1),
-		acquires:   startBatcher(w, c.timeout, 0, table.acquire),
-		reads:      startBatcher(w, c.timeout, 0, table.read),
-		extends:    startBatcher(w, c.timeout, renewalPause, table.extend),
-		releases:   startBatcher(w, c.timeout, 0, table.updater(releaseSQL)),
-		contends:   startBatcher(w, c.timeout, 0, table.updater(contendSQL)),
-		interrupts: startBatcher(w, c.timeout, 0, table.updater(interruptSQL)),
+		acquires:   startBatcher(w, db, newGate(1), table.acquire),
+		reads:      startBatcher(w, db, newGate(1), table.read),
+		extends:    startBatcher(w, db, newGate(1).paced(renewalPause), table.extend),
+		releases:   startBatcher(w, db, newGate(1), table.updater(releaseSQL)),
+		contends:   startBatcher(w, db, newGate(1), table.updater(contendSQL)),
+		interrupts: startBatcher(w, db, newGate(1), table.updater(interruptSQL)),
 	}
 	w.start(b.listener.run)
 	w.start(func(ctx context.Context) { sweepPeriodically(ctx, b.expireLeases) })
@@ -104,7 +104,7 @@ func (b *backend) Release(ctx context.Context, c lockcore.Claim) error {
 }
 
 // updateHeld returns the cause of the loss if c no longer holds its key.
-func (b *backend) updateHeld(ctx context.Context, update *batcher[[]string], c lockcore.Claim) error {
+func (b *backend) updateHeld(ctx context.Context, update *batcher[lockcore.Claim, []string], c lockcore.Claim) error {
 	updated, err := update.do(ctx, c)
 	if err != nil || slices.Contains(updated, c.Token) {
 		return err

@@ -2,43 +2,57 @@ package pglock
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"slices"
+	"sync/atomic"
 	"time"
-
-	"github.com/reqlock/reqlock/internal/lockcore"
 )
 
-// maxBatch limits the number of rows that one statement locks.
-const maxBatch = 256
+// A batch is full when its calls have maxBatchBytes. Each call counts as at least
+// minCallBytes, which limits the number of rows that one statement locks.
+const (
+	maxBatch      = 256
+	maxBatchBytes = 1 << 20
+	minCallBytes  = maxBatchBytes / maxBatch
+)
 
-// A batcher runs one statement at a time. The calls that arrive in the meantime share
-// the next statement and its commit.
-type batcher[R any] struct {
-	execute func(context.Context, []lockcore.Claim) (R, error)
-	timeout time.Duration
-	calls   chan *call[R]
+var errOverloaded = errors.New("too many calls are waiting for a connection")
+
+// A batcher combines the calls that wait at its gate into one statement and one commit.
+// A is the argument of a call, and R is the result of a batch.
+type batcher[A, R any] struct {
+	db      *database
+	execute func(context.Context, []A) (R, error)
+	calls   chan *call[A, R]
+	waiting atomic.Int64 // bytes of the calls that are not in a batch yet
 	stopped <-chan struct{}
 }
 
-type call[R any] struct {
-	ctx   context.Context
-	claim lockcore.Claim
+type call[A, R any] struct {
+	argument A
+	bytes    int
+	dequeued atomic.Bool // whether the call is in a batch or was abandoned
 
 	done   chan struct{} // closed when result and err are set
 	result R
 	err    error
 }
 
-// startBatcher returns a batcher that pauses for the given time after each batch.
-func startBatcher[R any](w *workers, timeout, pause time.Duration, execute func(context.Context, []lockcore.Claim) (R, error)) *batcher[R] {
-	b := &batcher[R]{execute: execute, timeout: timeout, calls: make(chan *call[R], maxBatch), stopped: w.lifetime.Done()}
+func startBatcher[A, R any](w *workers, db *database, enter gate, execute func(context.Context, []A) (R, error)) *batcher[A, R] {
+	b := &batcher[A, R]{db: db, execute: execute, calls: make(chan *call[A, R], maxBatch), stopped: w.lifetime.Done()}
 	w.start(func(ctx context.Context) {
 		for {
 			select {
 			case first := <-b.calls:
-				b.runBatch(ctx, first)
-				time.Sleep(pause)
+				leave, err := enter(ctx)
+				if err != nil {
+					return
+				}
+				batch := b.fill(first)
+				w.start(func(ctx context.Context) {
+					defer leave()
+					b.run(ctx, batch)
+				})
 			case <-ctx.Done():
 				return
 			}
@@ -47,39 +61,84 @@ func startBatcher[R any](w *workers, timeout, pause time.Duration, execute func(
 	return b
 }
 
-// do returns the result of the batch that includes claim. The caller must not modify it.
-func (b *batcher[R]) do(ctx context.Context, claim lockcore.Claim) (result R, err error) {
-	c := &call[R]{ctx: ctx, claim: claim, done: make(chan struct{})}
-	for queue := b.calls; ; queue = nil {
+// do returns the result of the batch that includes argument. The caller must not modify it.
+func (b *batcher[A, R]) do(ctx context.Context, argument A) (R, error) {
+	return b.doSized(ctx, argument, 0)
+}
+
+// doSized is like do for an argument that can be large.
+//
+// After the timeout, a call fails with errOverloaded if it still waits while other statements
+// succeed. If it has been sent by then, it waits for its reply. Otherwise an overloaded
+// database would only work for callers that are about to give up.
+func (b *batcher[A, R]) doSized(ctx context.Context, argument A, bytes int) (result R, err error) {
+	if err := b.db.health.Err(); err != nil {
+		return result, err
+	}
+	c := &call[A, R]{argument: argument, bytes: max(bytes, minCallBytes), done: make(chan struct{})}
+	b.waiting.Add(int64(c.bytes))
+	defer b.dequeue(c)
+	timeout := time.NewTimer(b.db.timeout)
+	defer timeout.Stop()
+	for queue, start := b.calls, time.Now(); ; queue = nil {
 		select {
 		case queue <- c:
 		case <-c.done:
 			return c.result, c.err
+		case <-timeout.C:
+			if !b.db.responsiveSince(start) {
+				return result, b.giveUp(start, context.DeadlineExceeded)
+			}
+			if b.dequeue(c) {
+				return result, errOverloaded
+			}
 		case <-ctx.Done():
-			return result, fmt.Errorf("no connection or no reply from PostgreSQL: %w", ctx.Err())
+			return result, b.giveUp(start, ctx.Err())
 		case <-b.stopped:
 			return result, errClosed
 		}
 	}
 }
 
-func (b *batcher[R]) runBatch(ctx context.Context, first *call[R]) {
-	batch := []*call[R]{first}
-	for len(batch) < maxBatch && len(b.calls) > 0 {
-		batch = append(batch, <-b.calls)
+func (b *batcher[A, R]) giveUp(start time.Time, cause error) error {
+	b.db.dropIdleIfSilent(start)
+	return fmt.Errorf("%s: no connection or no reply: %w", b.db.name, cause)
+}
+
+// backlogged reports whether more calls are waiting than fit into one batch.
+func (b *batcher[A, R]) backlogged() bool { return b.waiting.Load() > maxBatchBytes }
+
+// dequeue reports whether c was still waiting.
+func (b *batcher[A, R]) dequeue(c *call[A, R]) bool {
+	if c.dequeued.Swap(true) {
+		return false
 	}
-	// Without the abandoned calls, a batch has at most one attempt to acquire each key.
-	batch = slices.DeleteFunc(batch, func(c *call[R]) bool { return c.ctx.Err() != nil })
+	b.waiting.Add(-int64(c.bytes))
+	return true
+}
+
+// fill returns the next batch. It takes only calls that were queued when it began, and skips
+// the abandoned ones. A batch therefore has at most one attempt to acquire each key.
+func (b *batcher[A, R]) fill(first *call[A, R]) (batch []*call[A, R]) {
+	for c, bytes, left := first, 0, len(b.calls); ; c, left = <-b.calls, left-1 {
+		if b.dequeue(c) {
+			batch, bytes = append(batch, c), bytes+c.bytes
+		}
+		if bytes >= maxBatchBytes || left == 0 {
+			return batch
+		}
+	}
+}
+
+func (b *batcher[A, R]) run(ctx context.Context, batch []*call[A, R]) {
 	if len(batch) == 0 {
 		return
 	}
-	claims := make([]lockcore.Claim, len(batch))
+	arguments := make([]A, len(batch))
 	for i, c := range batch {
-		claims[i] = c.claim
+		arguments[i] = c.argument
 	}
-	ctx, cancel := context.WithTimeout(ctx, b.timeout)
-	defer cancel()
-	result, err := b.execute(ctx, claims)
+	result, err := b.execute(ctx, arguments)
 	for _, c := range batch {
 		c.result, c.err = result, err
 		close(c.done)

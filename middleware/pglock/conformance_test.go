@@ -2,7 +2,9 @@ package pglock_test
 
 import (
 	"crypto/rand"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
@@ -31,9 +33,18 @@ func testConformance(t *testing.T, database func(testing.TB) string) {
 		schema := pglock.WithSchema(name)
 		direct := migrated(t, url, schema)
 		pool, proxy := proxied(t, url)
+		timeout := longTimeout
+		if strings.Contains(t.Name(), "backend") && strings.Contains(t.Name(), "away") {
+			timeout = defaultTimeout // these cases expect an error within a second
+		}
+		l, peer := open(t, pool, schema, timeout), open(t, direct, schema)
+		// On a busy machine, a login can take longer than the short TTLs of the cases.
+		awaitAvailable(t, l)
+		awaitAvailable(t, peer)
 		return locktest.Fixture{
-			Locker:    open(t, pool, schema),
-			Peer:      open(t, direct, schema),
+			Locker:    l,
+			Peer:      peer,
+			MinTTL:    1500 * time.Millisecond,
 			LocalWork: true,
 			Lose: func(key string) {
 				execSQL(t, direct, `DELETE FROM "`+name+`".reqlock_locks WHERE key = $1`, []byte(key))

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -33,14 +34,24 @@ const (
 )
 
 // A statement is SQL that is safe to repeat, and the settings that it runs with.
-type statement struct{ settings, sql string }
+type statement struct {
+	settings, sql string
+	timeout       time.Duration // 0 selects the database's timeout
+	inserts       bool          // whether a success proves that the server accepts new rows
+}
 
 // A database is a private connection pool with a circuit breaker.
 type database struct {
-	name    string
-	pool    *pgxpool.Pool
-	timeout time.Duration
-	health  *lockcore.Health
+	name      string
+	pool      *pgxpool.Pool
+	timeout   time.Duration
+	health    *lockcore.Health
+	stopProbe context.CancelFunc
+
+	mu                     sync.Mutex
+	lastReply, lastFailure time.Time // ends of the latest successful and failed statements
+	lastRelogin            time.Time
+	refusesInserts         bool // whether the server rejected the latest statement that inserts
 }
 
 // newDatabase returns a database that connects in the same way as the application's pool.
@@ -64,13 +75,16 @@ func newDatabase(application *pgxpool.Pool, size int32, options config) (*databa
 		return nil, fmt.Errorf("pglock: %w", err)
 	}
 	db := &database{name: fmt.Sprintf("PostgreSQL at %s:%d", c.ConnConfig.Host, c.ConnConfig.Port), pool: pool, timeout: options.timeout}
-	db.health = lockcore.NewHealth(db.name, options.observer, db.timeout, db.probe)
+	// The probe has its own time limits, so that it survives a slow login.
+	var probing context.Context
+	probing, db.stopProbe = context.WithCancel(context.Background())
+	db.health = lockcore.NewHealth(db.name, options.observer, db.timeout, func(context.Context) error { return db.probe(probing) })
 	return db, nil
 }
 
 // probe returns an error unless the server responds and accepts writes.
 func (db *database) probe(ctx context.Context) error {
-	return db.withConn(ctx, func(conn *pgx.Conn) error {
+	return db.withConn(ctx, db.timeout, func(ctx context.Context, conn *pgx.Conn) error {
 		readOnly, err := conn.Exec(ctx, "SELECT WHERE current_setting('transaction_read_only')::boolean")
 		if readOnly.RowsAffected() > 0 {
 			return &pgconn.PgError{Severity: "ERROR", Code: readOnlyTransaction, Message: "the server is read-only"}
@@ -80,6 +94,7 @@ func (db *database) probe(ctx context.Context) error {
 }
 
 func (db *database) close() {
+	db.stopProbe()
 	db.health.Close()
 	db.pool.Close()
 }
@@ -90,7 +105,7 @@ func (db *database) query(ctx context.Context, s statement, read func(pgx.Rows) 
 	if err := db.health.Err(); err != nil {
 		return err
 	}
-	err := db.withConn(ctx, func(conn *pgx.Conn) error {
+	err := db.withConn(ctx, cmp.Or(s.timeout, db.timeout), func(ctx context.Context, conn *pgx.Conn) error {
 		var batch pgx.Batch
 		batch.Queue("BEGIN ISOLATION LEVEL READ COMMITTED") // stricter levels fail on concurrent updates
 		batch.Queue("SELECT " + s.settings)
@@ -102,12 +117,40 @@ func (db *database) query(ctx context.Context, s statement, read func(pgx.Rows) 
 		}
 		return err
 	})
-	if err == nil || isLockTimeout(err) {
-		db.health.Succeeded(ctx)
-	} else if !errors.Is(ctx.Err(), context.Canceled) {
-		db.health.Failed(ctx, err)
+	if !errors.Is(ctx.Err(), context.Canceled) {
+		db.report(ctx, s, err)
 	}
 	return err
+}
+
+// report passes the result of a statement to the circuit breaker. If the server refuses
+// inserts, for example with a full disk, other statements do not end the outage.
+func (db *database) report(ctx context.Context, s statement, err error) {
+	failed := err != nil && !isLockTimeout(err)
+	db.mu.Lock()
+	if failed {
+		db.lastFailure = time.Now()
+	} else {
+		db.lastReply = time.Now()
+	}
+	if s.inserts {
+		db.refusesInserts = failed && sqlState(err) != ""
+	}
+	works := !db.refusesInserts
+	db.mu.Unlock()
+	if failed {
+		db.health.Failed(ctx, err)
+	} else if works {
+		db.health.Succeeded(ctx)
+	}
+}
+
+// responsiveSince reports whether a statement has succeeded recently, and none has failed
+// since start. It distinguishes overload from an outage.
+func (db *database) responsiveSince(start time.Time) bool {
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	return db.lastFailure.Before(start) && time.Since(db.lastReply) < db.timeout/2
 }
 
 // collect is like query, but returns the rows.
@@ -121,43 +164,4 @@ func collect[T any](ctx context.Context, db *database, s statement, scan pgx.Row
 		return nil, err
 	}
 	return result, nil
-}
-
-// withConn calls f. If the connection is broken, for example after a restart or an idle
-// timeout, withConn calls f once more with a new connection. A read-only server counts
-// as broken, because a new connection can reach the new primary after a failover.
-func (db *database) withConn(ctx context.Context, f func(*pgx.Conn) error) error {
-	broken, err := db.try(ctx, f)
-	if broken && ctx.Err() == nil {
-		_, err = db.try(ctx, f)
-	}
-	if err != nil {
-		return fmt.Errorf("%s: %w", db.name, explain(err))
-	}
-	return nil
-}
-
-func (db *database) try(ctx context.Context, f func(*pgx.Conn) error) (broken bool, err error) {
-	conn, err := db.pool.Acquire(ctx)
-	if err != nil {
-		return false, err
-	}
-	err = f(conn.Conn())
-	if err == nil || !conn.Conn().IsClosed() && sqlState(err) != readOnlyTransaction {
-		conn.Release()
-		return false, err
-	}
-	// If the server is silent, Release would block the pool's slot for 15 seconds.
-	db.closeHijacked(conn.Hijack())
-	db.pool.Reset() // the idle connections are probably broken too
-	return true, err
-}
-
-func (db *database) closeHijacked(conn *pgx.Conn) {
-	if hook := db.pool.Config().BeforeClose; hook != nil {
-		hook(conn)
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), lockcore.CallTimeout)
-	defer cancel()
-	_ = conn.Close(ctx) // the socket is closed even after an error
 }

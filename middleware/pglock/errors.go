@@ -9,16 +9,17 @@ import (
 
 // SQLSTATE codes.
 const (
-	undefinedTable      = "42P01"
-	readOnlyTransaction = "25006"
-	duplicateStatement  = "42P05"
-	undefinedStatement  = "26000"
-	lockNotAvailable    = "55P03"
+	undefinedTable        = "42P01"
+	insufficientPrivilege = "42501"
+	readOnlyTransaction   = "25006"
+	duplicateStatement    = "42P05"
+	undefinedStatement    = "26000"
+	lockNotAvailable      = "55P03"
 )
 
 var (
 	errNilPool = errors.New("pglock: the pool is nil")
-	errClosed  = errors.New("the Locker is closed")
+	errClosed  = errors.New("Close was called")
 )
 
 // sqlState returns "" unless err comes from the server.

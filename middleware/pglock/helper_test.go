@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -24,6 +25,11 @@ const (
 
 	sessions = "pg_stat_activity WHERE datname = current_database()"
 )
+
+// Tests use longTimeout unless they wait for a timeout, so a busy machine is not an outage.
+var longTimeout, defaultTimeout = pglock.WithTimeout(patience), pglock.WithTimeout(lockcore.CallTimeout)
+
+var quiet = pglock.WithObserver(func(context.Context, lock.Event) {})
 
 func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m,
@@ -43,8 +49,7 @@ func migrated(t testing.TB, url string, opts ...pglock.Option) *pgxpool.Pool {
 // open returns a Locker that is closed when the test ends.
 func open(t testing.TB, pool *pgxpool.Pool, opts ...pglock.Option) *pglock.Locker {
 	t.Helper()
-	quiet := pglock.WithObserver(func(context.Context, lock.Event) {})
-	l, err := pglock.New(pool, append([]pglock.Option{quiet}, opts...)...)
+	l, err := pglock.New(pool, append([]pglock.Option{quiet, longTimeout}, opts...)...)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	return l

@@ -33,7 +33,7 @@ func (l *Locker) ForceRelease(ctx context.Context, id string) (bool, error) {
 
 func (b *backend) Keys(ctx context.Context, prefix string, found func(key string)) error {
 	return b.scan(ctx, func(ctx context.Context) error {
-		return b.table.db.query(ctx, b.table.statement("", keysSQL), func(rows pgx.Rows) error {
+		return b.table.db.query(ctx, b.table.scanStatement("", keysSQL), func(rows pgx.Rows) error {
 			var key []byte
 			_, err := pgx.ForEachRow(rows, []any{&key}, func() error {
 				found(string(key))

@@ -20,17 +20,19 @@ const maxIdentifier = 63
 type Option func(*config) error
 
 type config struct {
-	schema   string // empty if search_path decides
-	backoff  lockcore.Backoff
-	timeout  time.Duration
-	observer lock.Observer
+	schema     string // empty if search_path decides
+	backoff    lockcore.Backoff
+	timeout    time.Duration
+	storeConns int
+	observer   lock.Observer
 }
 
 func newConfig(opts []Option) (config, error) {
 	c := config{
-		backoff:  lockcore.Backoff{Min: 10 * time.Millisecond, Max: 200 * time.Millisecond},
-		timeout:  lockcore.CallTimeout,
-		observer: lock.LogTo(nil),
+		backoff:    lockcore.Backoff{Min: 10 * time.Millisecond, Max: 200 * time.Millisecond},
+		timeout:    lockcore.CallTimeout,
+		storeConns: 4,
+		observer:   lock.LogTo(nil),
 	}
 	var errs []error
 	for i, opt := range opts {
@@ -84,6 +86,19 @@ func WithTimeout(d time.Duration) Option {
 	return func(c *config) error {
 		c.timeout = d
 		return lockcore.CheckTimeout("pglock", d)
+	}
+}
+
+// WithStoreConns sets the number of connections that a [Store] can open, from 2 to 1000. The
+// default is 4. One of them is reserved for the results of finished handlers. Concurrent calls
+// share statements, so more connections mainly help with large responses or a distant server.
+func WithStoreConns(n int) Option {
+	return func(c *config) error {
+		if n < 2 || n > 1000 {
+			return fmt.Errorf("pglock: WithStoreConns(%d): the number must be from 2 to 1000", n)
+		}
+		c.storeConns = n
+		return nil
 	}
 }
 

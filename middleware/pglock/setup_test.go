@@ -19,9 +19,9 @@ import (
 )
 
 func TestInvalidArgumentsAreReportedTogether(t *testing.T) {
-	opts := []pglock.Option{nil, pglock.WithSchema(""), pglock.WithObserver(nil), pglock.WithBackoff(time.Second, 0)}
+	opts := []pglock.Option{nil, pglock.WithSchema(""), pglock.WithObserver(nil), pglock.WithBackoff(time.Second, 0), pglock.WithTimeout(0), pglock.WithStoreConns(1)}
 	_, newErr := pglock.New(nil, opts...)
-	for _, want := range []string{"pool is nil", "option 1 of 4", "WithSchema", "WithObserver", "WithBackoff"} {
+	for _, want := range []string{"pool is nil", "option 1 of 6", "WithTimeout", "WithStoreConns", "WithSchema", "WithObserver", "WithBackoff"} {
 		require.ErrorContains(t, newErr, want)
 		require.ErrorContains(t, pglock.Migrate(t.Context(), nil, opts...), want)
 	}
@@ -137,11 +137,11 @@ func TestTimedOutStatementDoesNotStayOnTheServer(t *testing.T) {
 	t.Parallel()
 	pool := migrated(t, pgtest.Database(t))
 	tx := beginWith(t, pool, "LOCK TABLE reqlock_locks")
-	l := open(t, pool)
+	l := open(t, pool, defaultTimeout)
 	_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
 	require.ErrorIs(t, err, lock.ErrUnavailable)
 	awaitCount(t, pool, sessions+" AND query LIKE '%INSERT%' AND wait_event_type = 'Lock'", 0)
 	require.NoError(t, tx.Rollback(t.Context()))
 	awaitAvailable(t, l)
-	hold(t, l, "key")
+	hold(t, open(t, pool), "key")
 }

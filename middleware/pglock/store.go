@@ -4,55 +4,65 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/reqlock/reqlock/internal/lockcore"
+	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
 )
 
-const (
-	storeConns = 4
-
-	// maxFailedDrops limits the drops that wait for a retry. Further claims stay until they expire.
-	maxFailedDrops = 1024
-	dropRetryPause = 250 * time.Millisecond
-)
+// lockedRowWait is how long a call waits for a handler's open transaction.
+const lockedRowWait = 500 * time.Millisecond
 
 var (
 	errClaimRefused = errors.New("the claim was dropped")
-	errStoreBusy    = fmt.Errorf("pglock: %w: all connections of the Store are in use", lock.ErrBusy)
-	errStoreSilent  = fmt.Errorf("pglock: %w: no call of the Store has succeeded in time", lock.ErrUnavailable)
+	errClaimFailed  = fmt.Errorf("pglock: %w: the preceding claim failed", lock.ErrUnavailable)
+	errRowLocked    = errors.New("an open transaction has saved the record")
+)
+
+type (
+	changeBatcher = batcher[*change, map[*change]changeResult]
+	pendingWrites = pending.Owner
 )
 
 // A Store keeps the records of package replay in PostgreSQL. Create one per process, and
 // pass it to replay.NewWithStore. Its methods are safe for concurrent use. See
 // https://github.com/reqlock/reqlock/blob/main/docs/transactions.md.
 type Store struct {
-	table       recordTable
-	lockTable   string
-	slots       chan struct{} // one element per running call
-	replies     atomic.Uint64 // number of calls that did not meet an outage
-	failedDrops chan failedDrop
-	workers     *workers
+	pendingWrites
+	table     recordTable
+	lockTable string
+	workers   *workers
+
+	reads   *batcher[[]byte, map[string]readResult]
+	claims  *changeBatcher
+	results *changeBatcher // writes and drops
+	singles *changeBatcher // changes whose batch met a lock timeout, one per statement
+
+	claimFailed atomic.Bool // whether a Claim met an outage, and no change has succeeded since
+	queuedDrops sync.Map    // set of dropKey
+}
+
+type dropKey struct {
+	rowID string
+	fence uint64
 }
 
 var _ records.Store = (*Store)(nil)
 
-type failedDrop struct {
-	id    records.ID
-	fence uint64
-}
-
-// NewStore returns a Store for the database of pool. Like [New], it opens up to four
-// connections of its own and does not wait for them, so handlers that exhaust the pool
-// cannot prevent a response from being recorded.
+// NewStore returns a Store for the database of pool. Like [New], it opens connections of its
+// own and does not wait for them, so handlers that exhaust the pool cannot prevent a response
+// from being recorded.
 //
-// Only [WithSchema], [WithTimeout] and [WithObserver] apply. If the guard uses a [Locker], both must have
-// the same schema.
+// Concurrent calls share statements. Under overload, the results of finished handlers have
+// priority, and new requests get [lock.ErrBusy].
+//
+// [WithBackoff] does not apply. If the guard uses a [Locker], both must have the same schema.
 func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 	c, err := newConfig(opts)
 	if pool == nil {
@@ -61,116 +71,143 @@ func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
-	db, err := newDatabase(pool, storeConns, c)
+	db, err := newDatabase(pool, int32(c.storeConns), c)
 	if err != nil {
 		return nil, err
 	}
 	s := &Store{
-		table:       recordTable{db: db, name: c.table("reqlock_records")},
-		lockTable:   c.table("reqlock_locks"),
-		slots:       make(chan struct{}, storeConns),
-		failedDrops: make(chan failedDrop, maxFailedDrops),
-		workers:     newWorkers(),
+		table:     recordTable{db: db, name: c.table("reqlock_records")},
+		lockTable: c.table("reqlock_locks"),
+		workers:   newWorkers(),
 	}
-	s.workers.start(s.retryDrops)
-	s.workers.start(func(ctx context.Context) { sweepPeriodically(ctx, s.table.deleteExpired) })
+	// Each step of a request waits while a later step has a backlog.
+	anyConn := newGate(c.storeConns)
+	s.results = startBatcher(s.workers, db, anyConn, s.table.put)
+	newWork := anyConn.limit(c.storeConns - 1).unless(s.results.backlogged)
+	s.claims = startBatcher(s.workers, db, newWork, s.table.put)
+	s.singles = startBatcher(s.workers, db, newWork, s.table.put)
+	s.reads = startBatcher(s.workers, db, newWork.unless(s.claims.backlogged), s.table.get)
+	s.workers.start(func(ctx context.Context) {
+		sweepPeriodically(ctx, func(ctx context.Context) int {
+			leave, err := newWork(ctx)
+			if err != nil {
+				return 0
+			}
+			defer leave()
+			return s.table.deleteExpired(ctx)
+		})
+	})
 	return s, nil
 }
 
 // Close closes the Store's connections, but not the pool that was passed to [NewStore].
-// Call it after http.Server.Shutdown. Close can be called repeatedly and always returns nil.
+// Call it after http.Server.Shutdown. If writes have failed, Close first repeats them for up
+// to three seconds. Close can be called repeatedly and always returns nil.
 func (s *Store) Close() error {
+	pending.Of(s).Close()
 	s.workers.stop()
 	s.table.db.close()
 	return nil
 }
 
 // Get implements [records.Store].
-func (s *Store) Get(ctx context.Context, id records.ID) (found *records.Record, err error) {
-	err = s.call(ctx, func(ctx context.Context) (err error) {
-		found, err = s.table.get(ctx, id)
-		return err
-	})
-	return found, err
+func (s *Store) Get(ctx context.Context, id records.ID) (*records.Record, error) {
+	rowID := recordID(id)
+	for start := time.Now(); time.Since(start) < s.table.db.timeout; {
+		results, err := s.reads.do(ctx, rowID)
+		switch result := results[string(rowID)]; {
+		case err != nil:
+			return nil, storeError(ctx, err)
+		case !result.found:
+			return nil, nil
+		case !result.deferred:
+			return &result.record, nil
+		}
+	}
+	return nil, storeError(ctx, errOverloaded)
 }
 
 // Claim implements [records.Store].
-func (s *Store) Claim(ctx context.Context, id records.ID, c records.Claim) (found *records.Record, err error) {
-	err = s.call(ctx, func(ctx context.Context) error {
-		stored, err := s.table.put(ctx, id, stateClaimed, c)
-		if stored || err != nil {
-			return err
-		}
-		if found, err = s.table.get(ctx, id); found == nil && err == nil {
-			return errClaimRefused
-		}
-		return err
-	})
+func (s *Store) Claim(ctx context.Context, id records.ID, c records.Claim) (*records.Record, error) {
+	if stored, err := s.put(ctx, s.claims, &change{recordID(id), stateClaimed, c}); stored || err != nil {
+		s.claimFailed.Store(errors.Is(err, lock.ErrUnavailable))
+		return nil, err
+	}
+	found, err := s.Get(ctx, id)
+	if found == nil && err == nil {
+		return nil, storeError(ctx, errClaimRefused)
+	}
 	return found, err
 }
 
 // Write implements [records.Store].
 func (s *Store) Write(ctx context.Context, id records.ID, fence uint64, data string, keep time.Duration) (written bool, err error) {
-	err = s.call(ctx, func(ctx context.Context) (err error) {
-		written, err = s.table.put(ctx, id, stateWritten, records.Claim{Fence: fence, Data: data, Keep: keep})
-		return err
-	})
-	return written, err
+	return s.put(ctx, s.results, &change{recordID(id), stateWritten, records.Claim{Fence: fence, Data: data, Keep: keep}})
 }
 
 // Drop implements [records.Store]. After an error, it continues in the background.
 func (s *Store) Drop(ctx context.Context, id records.ID, fence uint64) error {
-	err := s.call(ctx, func(ctx context.Context) error {
-		_, err := s.table.put(ctx, id, stateDropped, records.Claim{Fence: fence, Keep: droppedLifetime})
-		return err
-	})
+	c := &change{recordID(id), stateDropped, records.Claim{Fence: fence, Keep: droppedLifetime}}
+	// The request whose Claim has just failed must not wait for a second timeout.
+	err := errClaimFailed
+	if !s.claimFailed.Load() {
+		_, err = s.put(ctx, s.results, c)
+	}
 	if err != nil {
-		select {
-		case s.failedDrops <- failedDrop{id, fence}:
-		default:
-		}
+		s.dropInBackground(c)
 	}
 	return err
 }
 
-// call runs f when a connection is free, and classifies the error. Waiting here instead
-// of in the pool keeps a burst of requests from counting as an outage.
-func (s *Store) call(ctx context.Context, f func(context.Context) error) error {
-	replies := s.replies.Load()
-	select {
-	case s.slots <- struct{}{}:
-		defer func() { <-s.slots }()
-	case <-time.After(s.table.db.timeout):
-		if s.replies.Load() == replies {
-			return errStoreSilent
-		}
-		return errStoreBusy
-	case <-ctx.Done():
-		return context.Cause(ctx)
+// dropInBackground queues each drop once, even if the caller also repeats it.
+func (s *Store) dropInBackground(c *change) {
+	key := dropKey{string(c.id), c.Fence}
+	if _, queued := s.queuedDrops.LoadOrStore(key, nil); queued {
+		return
 	}
-	// pgx closes the connection of a cancelled statement.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.table.db.timeout)
-	defer cancel()
-	switch err := f(ctx); {
-	case err == nil:
-		s.replies.Add(1)
-		return nil
-	case isLockTimeout(err):
-		s.replies.Add(1)
-		return fmt.Errorf("pglock: %w: an open transaction has saved the record: %w", lock.ErrBusy, err)
-	default:
-		return fmt.Errorf("pglock: %w: %w", lock.ErrUnavailable, err)
-	}
+	pending.Of(s).Add(pending.Write{
+		Try: func() error {
+			_, err := s.put(s.workers.lifetime, s.results, c)
+			return err
+		},
+		Done: func(error) { s.queuedDrops.Delete(key) },
+	})
 }
 
-func (s *Store) retryDrops(ctx context.Context) {
-	for ctx.Err() == nil {
-		select {
-		case d := <-s.failedDrops:
-			if s.Drop(ctx, d.id, d.fence) != nil { // Drop has queued it again.
-				lockcore.Sleep(ctx, dropRetryPause)
+// put sends c until it is stored or refused. It waits for a locked row outside the batches.
+func (s *Store) put(ctx context.Context, queue *changeBatcher, c *change) (stored bool, err error) {
+	backoff := lockcore.Backoff{Min: 2 * time.Millisecond, Max: 100 * time.Millisecond}
+	bytes := len(c.Data)
+	for attempts, start := 1, time.Now(); ctx.Err() == nil; attempts++ {
+		// If a cancelled Claim returned early, its Drop could overtake it.
+		results, err := queue.doSized(context.WithoutCancel(ctx), c, bytes)
+		switch result := results[c]; {
+		case isLockTimeout(err) && queue != s.singles:
+			queue, bytes = s.singles, maxBatchBytes // any row of the batch can be the cause
+		case isLockTimeout(err), result == changeLocked:
+			if attempts > 1 && time.Since(start) > lockedRowWait {
+				return false, storeError(ctx, errRowLocked)
 			}
-		case <-ctx.Done():
+			lockcore.Sleep(ctx, backoff.Delay(attempts))
+		case err != nil:
+			return false, storeError(ctx, err)
+		case result != changeDeferred:
+			s.claimFailed.Store(false)
+			return result == changeStored, nil
+		case time.Since(start) > s.table.db.timeout:
+			return false, storeError(ctx, errOverloaded)
 		}
 	}
+	return false, context.Cause(ctx)
+}
+
+// storeError classifies err as [records.Store] requires.
+func storeError(ctx context.Context, err error) error {
+	switch {
+	case ctx.Err() != nil:
+		return context.Cause(ctx)
+	case errors.Is(err, errOverloaded), errors.Is(err, errRowLocked):
+		return fmt.Errorf("pglock: %w: %w", lock.ErrBusy, err)
+	}
+	return fmt.Errorf("pglock: %w: %w", lock.ErrUnavailable, err)
 }

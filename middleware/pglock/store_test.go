@@ -1,7 +1,6 @@
 package pglock_test
 
 import (
-	"context"
 	"testing"
 	"time"
 
@@ -19,7 +18,7 @@ var testRecord = records.ID{Key: "key", Name: "name"}
 
 func openStore(t testing.TB, pool *pgxpool.Pool, opts ...pglock.Option) *pglock.Store {
 	t.Helper()
-	store, err := pglock.NewStore(pool, append(opts, pglock.WithObserver(func(context.Context, lock.Event) {}))...)
+	store, err := pglock.NewStore(pool, append([]pglock.Option{quiet, longTimeout}, opts...)...)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, store.Close()) })
 	return store
@@ -50,9 +49,9 @@ func TestStoreDropsClaimAfterOutage(t *testing.T) {
 	db := pgtest.Database(t)
 	direct := migrated(t, db)
 	pool, proxy := proxied(t, db)
-	store := openStore(t, pool)
+	store, peer := openStore(t, pool, defaultTimeout), openStore(t, direct)
 	claim := records.Claim{Fence: 7, Keep: time.Hour}
-	_, err := store.Claim(t.Context(), testRecord, claim)
+	_, err := peer.Claim(t.Context(), testRecord, claim)
 	require.NoError(t, err)
 
 	proxy.BlackHole(true)
@@ -61,7 +60,7 @@ func TestStoreDropsClaimAfterOutage(t *testing.T) {
 	proxy.CutAll()
 	awaitCount(t, direct, "reqlock_records WHERE state = 'claimed'", 0)
 
-	_, err = store.Claim(t.Context(), testRecord, claim)
+	_, err = peer.Claim(t.Context(), testRecord, claim)
 	require.ErrorContains(t, err, "dropped", "a delayed claim must not come back")
 }
 
@@ -71,8 +70,8 @@ func TestStoreOutageIsNotContention(t *testing.T) {
 	pool, proxy := proxied(t, pgtest.Database(t))
 	proxy.BlackHole(true)
 	defer proxy.BlackHole(false)
-	store := openStore(t, pool)
-	errs := make(chan error, 20)
+	store := openStore(t, pool, defaultTimeout)
+	errs := make(chan error, 2000)
 	for range cap(errs) {
 		go func() {
 			_, err := store.Get(t.Context(), testRecord)

@@ -21,28 +21,48 @@ const (
 
 const droppedLifetime = time.Minute
 
-// lockTimeout ends the wait for a handler's open transaction before storeTimeout does.
-const lockTimeout = `set_config('lock_timeout', '500ms', true)`
-
 // In these statements, %[1]s is the table.
 const (
-	getRecordSQL = `
-SELECT CASE WHEN state = 'claimed' THEN fence ELSE 0 END, data
-FROM %[1]s WHERE id = $1 AND state <> 'dropped' AND expires_at > now()`
+	// The reply has about $2 bytes of data, smallest records first. The others have NULL.
+	getRecordsSQL = `
+SELECT id, CASE WHEN state = 'claimed' THEN fence ELSE 0 END,
+	CASE WHEN sum(length(data)) OVER (ORDER BY length(data), id) - length(data) < $2::bigint THEN data END
+FROM %[1]s WHERE id = ANY ($1::bytea[]) AND state <> 'dropped' AND expires_at > now()`
 
-	// The first WHERE clause avoids a write for the Drop that follows each committed Save.
-	// The last condition accepts a repeated Write.
-	putRecordSQL = `
-INSERT INTO %[1]s AS r (id, state, fence, data, expires_at)
-SELECT $1::bytea, $2::text, $3::bigint, $4::bytea, now() + $5::bigint * interval '1 microsecond'
-WHERE $2 <> 'dropped' OR NOT EXISTS (SELECT FROM %[1]s WHERE id = $1 AND state = 'written' AND expires_at > now())
-ON CONFLICT (id) DO UPDATE SET
-	state = excluded.state, fence = excluded.fence, data = excluded.data, expires_at = excluded.expires_at
-WHERE r.expires_at <= now()
-	OR r.state = 'dropped' AND r.fence < $3
-	OR r.state = 'claimed' AND (r.fence = $3 OR $6::boolean AND r.fence < $3)
-	OR (r.state, r.fence, r.data) = ($2, $3, excluded.data)
-RETURNING true`
+	// $1 to $5 have one element per change. $6 has the IDs of the claims that may take over.
+	//
+	//   - wanted omits claims and drops of written records. This avoids a write for the Drop
+	//     that follows each committed Save.
+	//   - skipped has the rows that another transaction has locked, usually in Save.
+	//   - An uncommitted new row is invisible, so only lock_timeout ends the wait for it. The
+	//     statement sets the timeout itself, so that it does not apply to a locked table.
+	//   - The last condition of stored accepts a repeated Write.
+	putRecordsSQL = `
+WITH change AS (
+	SELECT * FROM unnest($1::bytea[], $2::text[], $3::bigint[], $4::bytea[], $5::bigint[]) AS c (id, state, fence, data, keep)
+), existing AS (
+	SELECT id, state = 'written' AND expires_at > now() AS final FROM %[1]s WHERE id = ANY ($1)
+), wanted AS (
+	SELECT * FROM change WHERE state = 'written' OR id NOT IN (SELECT id FROM existing WHERE final)
+), needed AS (
+	SELECT id FROM existing INTERSECT SELECT id FROM wanted
+), skipped AS (
+	SELECT id FROM needed EXCEPT
+	SELECT id FROM (SELECT id FROM %[1]s WHERE id = ANY (ARRAY(TABLE needed)) FOR NO KEY UPDATE SKIP LOCKED) locked
+), stored AS (
+	INSERT INTO %[1]s AS r (id, state, fence, data, expires_at)
+	SELECT id, state, fence, data, now() + keep * interval '1 microsecond' FROM wanted
+	WHERE id NOT IN (TABLE skipped) AND (SELECT set_config('lock_timeout', '50ms', true)) IS NOT NULL
+	ORDER BY id
+	ON CONFLICT (id) DO UPDATE SET
+		state = excluded.state, fence = excluded.fence, data = excluded.data, expires_at = excluded.expires_at
+	WHERE r.expires_at <= now()
+		OR r.state = 'dropped' AND r.fence < excluded.fence
+		OR r.state = 'claimed' AND (r.fence = excluded.fence OR r.fence < excluded.fence AND r.id = ANY ($6::bytea[]))
+		OR (r.state, r.fence, r.data) = (excluded.state, excluded.fence, excluded.data)
+	RETURNING id
+)
+SELECT id, true FROM stored UNION ALL SELECT id, false FROM skipped`
 
 	deleteRecordsSQL = `
 DELETE FROM %[1]s WHERE id = ANY (ARRAY(
@@ -61,33 +81,81 @@ func recordID(id records.ID) []byte {
 	return sum[:]
 }
 
-func (t recordTable) get(ctx context.Context, id records.ID) (*records.Record, error) {
-	s := statement{byIndex, fmt.Sprintf(getRecordSQL, t.name)}
-	found, err := collect(ctx, t.db, s, func(row pgx.CollectableRow) (*records.Record, error) {
-		var fence uint64
-		var data []byte
-		err := row.Scan(&fence, &data)
-		return &records.Record{Fence: fence, Data: string(data)}, err
-	}, recordID(id))
-	if len(found) == 0 {
-		return nil, err
-	}
-	return found[0], nil
+// A readResult is the result of reading one record. The zero value is an absent record.
+type readResult struct {
+	record   records.Record
+	found    bool
+	deferred bool // whether the data did not fit into the reply
 }
 
-// put stores a row with the given state and the values of c, if the record is absent or
-// c may replace its claim.
-func (t recordTable) put(ctx context.Context, id records.ID, state recordState, c records.Claim) (stored bool, err error) {
-	s := statement{byIndex + "," + durable + "," + lockTimeout, fmt.Sprintf(putRecordSQL, t.name)}
-	rows, err := collect(ctx, t.db, s, pgx.RowTo[bool], recordID(id), string(state), int64(c.Fence), []byte(c.Data), c.Keep.Microseconds(), c.Over)
-	return len(rows) > 0, err
+// get returns the results by row ID.
+func (t recordTable) get(ctx context.Context, ids [][]byte) (results map[string]readResult, err error) {
+	err = t.db.query(ctx, statement{settings: byIndex, sql: fmt.Sprintf(getRecordsSQL, t.name)}, func(rows pgx.Rows) error {
+		results = make(map[string]readResult)
+		var id, data []byte
+		var fence uint64
+		_, err := pgx.ForEachRow(rows, []any{&id, &fence, &data}, func() error {
+			results[string(id)] = readResult{record: records.Record{Fence: fence, Data: string(data)}, found: true, deferred: data == nil}
+			return nil
+		})
+		return err
+	}, ids, maxBatchBytes)
+	return results, err
+}
+
+// A change stores a row if the record is absent, or if its claim may be replaced.
+type change struct {
+	id    []byte
+	state recordState
+	records.Claim
+}
+
+type changeResult int
+
+const (
+	changeRefused changeResult = iota // the record must stay as it is
+	changeStored
+	changeLocked   // another transaction has locked the row
+	changeDeferred // an earlier change of the batch has the same row
+)
+
+func (t recordTable) put(ctx context.Context, changes []*change) (map[*change]changeResult, error) {
+	results := make(map[*change]changeResult, len(changes))
+	byID := make(map[string]*change, len(changes))
+	var ids, data, takeovers [][]byte
+	var states []string
+	var fences, keeps []int64
+	for _, c := range changes {
+		if byID[string(c.id)] != nil {
+			results[c] = changeDeferred // a statement cannot update a row twice
+			continue
+		}
+		byID[string(c.id)] = c
+		ids, states, data = append(ids, c.id), append(states, string(c.state)), append(data, []byte(c.Data))
+		fences, keeps = append(fences, int64(c.Fence)), append(keeps, c.Keep.Microseconds())
+		if c.Over {
+			takeovers = append(takeovers, c.id)
+		}
+	}
+	type row struct {
+		ID     []byte
+		Stored bool
+	}
+	s := statement{settings: byIndex + "," + durable, sql: fmt.Sprintf(putRecordsSQL, t.name), inserts: true}
+	rows, err := collect(ctx, t.db, s, pgx.RowToStructByPos[row], ids, states, fences, data, keeps, takeovers)
+	for _, r := range rows {
+		result := changeLocked
+		if r.Stored {
+			result = changeStored
+		}
+		results[byID[string(r.ID)]] = result
+	}
+	return results, err
 }
 
 // deleteExpired deletes one batch of rows, and returns their number.
 func (t recordTable) deleteExpired(ctx context.Context) int {
-	ctx, cancel := context.WithTimeout(ctx, scanTimeout)
-	defer cancel()
-	s := statement{byIndex + "," + asynchronous, fmt.Sprintf(deleteRecordsSQL, t.name)}
+	s := statement{settings: byIndex + "," + asynchronous, sql: fmt.Sprintf(deleteRecordsSQL, t.name), timeout: t.db.scanTimeout()}
 	deleted, _ := collect(ctx, t.db, s, pgx.RowTo[bool], sweepBatch) // the database reports errors to the observer
 	return len(deleted)
 }

@@ -14,8 +14,10 @@ const (
 	firstSweep    = time.Second // early, so that short-lived processes also clean up
 	sweepInterval = 10 * time.Second
 	sweepBatch    = 1000
-	scanTimeout   = 5 * time.Second
 )
+
+// scanTimeout returns the limit of a statement that can read a whole table.
+func (db *database) scanTimeout() time.Duration { return max(db.timeout, 5*time.Second) }
 
 // All processes sweep. SKIP LOCKED gives each row to one of them.
 const (
@@ -57,7 +59,7 @@ func (b *backend) deleteFreeRows(ctx context.Context) int { return len(b.sweep(c
 
 func (b *backend) sweep(ctx context.Context, sql string) (values [][]byte) {
 	_ = b.scan(ctx, func(ctx context.Context) (err error) {
-		values, err = collect(ctx, b.table.db, b.table.statement(asynchronous, sql), pgx.RowTo[[]byte], sweepBatch)
+		values, err = collect(ctx, b.table.db, b.table.scanStatement(asynchronous, sql), pgx.RowTo[[]byte], sweepBatch)
 		return err
 	})
 	return values
@@ -65,7 +67,7 @@ func (b *backend) sweep(ctx context.Context, sql string) (values [][]byte) {
 
 // scan limits the duration and the concurrency of a query that reads the whole table.
 func (b *backend) scan(ctx context.Context, query func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, scanTimeout)
+	ctx, cancel := context.WithTimeout(ctx, b.table.db.scanTimeout())
 	defer cancel()
 	if err := b.scans.Acquire(ctx, 1); err != nil {
 		return err

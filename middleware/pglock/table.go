@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -96,7 +97,14 @@ func lockID(key string) []byte {
 }
 
 func (t lockTable) statement(settings, sql string) statement {
-	return statement{settings, fmt.Sprintf(sql, t.name)}
+	return statement{settings: settings, sql: fmt.Sprintf(sql, t.name)}
+}
+
+// scanStatement returns a statement that can read the whole table.
+func (t lockTable) scanStatement(settings, sql string) statement {
+	s := t.statement(settings, sql)
+	s.timeout = t.db.scanTimeout()
+	return s
 }
 
 // acquire returns the grants by token.
@@ -106,7 +114,9 @@ func (t lockTable) acquire(ctx context.Context, claims []lockcore.Claim) (grants
 	for i, c := range claims {
 		keys[i] = []byte(c.Key)
 	}
-	err = t.db.query(ctx, t.statement(byIndex+","+durable, acquireSQL), func(rows pgx.Rows) error {
+	s := t.statement(byIndex+","+durable, acquireSQL)
+	s.inserts = true
+	err = t.db.query(ctx, s, func(rows pgx.Rows) error {
 		grants = make(map[string]grant, len(claims))
 		var token string
 		var g grant
@@ -121,7 +131,11 @@ func (t lockTable) acquire(ctx context.Context, claims []lockcore.Claim) (grants
 
 func (t lockTable) extend(ctx context.Context, claims []lockcore.Claim) ([]string, error) {
 	ids, tokens, ttls := claimArrays(claims)
-	return collect(ctx, t.db, t.statement(byIndex+","+durable, extendSQL), pgx.RowTo[string], ids, tokens, ttls)
+	s := t.statement(byIndex+","+durable, extendSQL)
+	// Even with a long timeout, a silent connection must leave time for another attempt.
+	shortestTTL := time.Duration(slices.Min(ttls)) * time.Microsecond
+	s.timeout = min(t.db.timeout, max(shortestTTL/3, lockcore.CallTimeout))
+	return collect(ctx, t.db, s, pgx.RowTo[string], ids, tokens, ttls)
 }
 
 // updater returns a function that runs sql without waiting for the disk. If a crash

@@ -5,7 +5,7 @@ import (
 	"sync"
 )
 
-// workers owns the background goroutines of a Locker.
+// workers owns the background goroutines of a Locker or a Store.
 type workers struct {
 	lifetime context.Context
 	cancel   context.CancelFunc
@@ -18,7 +18,7 @@ func newWorkers() *workers {
 	return w
 }
 
-// start must not be called concurrently with stop.
+// start must not be called concurrently with stop, except by a worker.
 func (w *workers) start(run func(context.Context)) { w.running.Go(func() { run(w.lifetime) }) }
 
 func (w *workers) stop() {
