@@ -32,6 +32,9 @@ func (b *backend) Acquire(ctx context.Context, lc lockcore.Claim) (uint64, error
 		for err = errAgain; errors.Is(err, errAgain) && ctx.Err() == nil; {
 			fence, err = b.step(ctx, cl, c)
 		}
+		if ctx.Err() == nil && !isDisconnect(err) {
+			b.session.refusesLocks.Store(!isAnswer(err))
+		}
 		return err
 	}))
 	if errors.Is(err, lock.ErrBusy) && !c.Waits {

@@ -27,6 +27,7 @@ type client struct {
 	*zk.Conn
 	watches       watches
 	authenticated chan struct{}          // closed when requests may be sent
+	socket        atomic.Pointer[socket] // the latest connection, or nil
 	timeout       atomic.Int64           // the session timeout, as last negotiated
 	problem       atomic.Pointer[string] // the latest failure to connect, or nil
 
@@ -105,6 +106,22 @@ func (cl *client) sessionTimeout() time.Duration { return time.Duration(cl.timeo
 // the next one. The safety of [backend.TTL] depends on it.
 func (cl *client) maxSilence() time.Duration { return cl.sessionTimeout() / 4 }
 
+// watchSilence returns a function that ends the current connection if it has received
+// nothing in the meantime, as after a NAT timeout. The driver then resumes the session
+// on a new connection. A connection that is still being set up is left alone.
+func (cl *client) watchSilence() (reconnectIfSilent func()) {
+	s := cl.socket.Load()
+	if s == nil || !s.established.Load() {
+		return func() {}
+	}
+	reads := s.reads.Load()
+	return func() {
+		if s.reads.Load() == reads {
+			s.hangUp()
+		}
+	}
+}
+
 // stop stops the driver without ending the session.
 func (cl *client) stop() {
 	cl.stopped.Store(true)
@@ -156,7 +173,9 @@ func (d *dialer) connect(network, addr string, _ time.Duration) (net.Conn, error
 	}
 	ctx, d.hangUp = context.WithCancel(d.lifetime)
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
-	return newSocket(conn, d.client), nil
+	s := newSocket(conn, d.client, d.hangUp)
+	d.client.socket.Store(s)
+	return s, nil
 }
 
 func isClosed(c <-chan struct{}) bool {

@@ -4,6 +4,7 @@ package zklock_test
 
 import (
 	"path"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -30,8 +31,12 @@ func TestConformance(t *testing.T) {
 		if path.Base(t.Name()) == "thousands_of_keys" {
 			timeout = patience // the case saturates the CPU, so it asks for a long TTL
 		}
+		callTimeout := longTimeout
+		if strings.Contains(t.Name(), "backend") && strings.Contains(t.Name(), "away") {
+			callTimeout = defaultTimeout // these cases expect an error within a second
+		}
 		return locktest.Fixture{
-			Locker:    s.proxied(zklock.WithSessionTimeout(timeout)),
+			Locker:    s.proxied(callTimeout, zklock.WithSessionTimeout(timeout)),
 			Peer:      s.direct(zklock.WithSessionTimeout(timeout)),
 			LocalWork: true,
 			MinTTL:    timeout / 2,

@@ -41,7 +41,7 @@ func status(l lock.Locker, key string, wait time.Duration) int {
 
 func isolatedServerRenewsNothing(t *testing.T, e zktest.Ensemble, srv *zktest.Server) {
 	s := newSite(t, srv)
-	l, peer := s.direct(zklock.WithSessionTimeout(shortSession)), s.direct()
+	l, peer := s.direct(zklock.WithSessionTimeout(shortSession)), s.direct(zklock.WithTimeout(shortSession/2))
 	lease := hold(t, l, "key")
 	hold(t, peer, "other")
 	for _, other := range e.Except(srv) {
@@ -73,7 +73,7 @@ func (s *section) run(t *testing.T, lease lock.Lease) {
 
 func failoverKeepsExclusion(t *testing.T, e zktest.Ensemble) {
 	newPod := func() *zklock.Locker {
-		return ready(t, open(t, e.Addrs(), zklock.WithRoot("/failover"), zklock.WithSessionTimeout(time.Minute)))
+		return ready(t, open(t, e.Addrs(), zklock.WithRoot("/failover"), zklock.WithTimeout(shortSession), zklock.WithSessionTimeout(time.Minute)))
 	}
 	holder := newPod()
 	long := hold(t, holder, "long")

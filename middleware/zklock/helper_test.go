@@ -11,6 +11,7 @@ import (
 	"github.com/go-zookeeper/zk"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/zktest"
@@ -23,6 +24,9 @@ const (
 	patience     = 40 * time.Second
 	tick         = 10 * time.Millisecond
 )
+
+// Tests use longTimeout unless they wait for a timeout, so a busy machine is not an outage.
+var longTimeout, defaultTimeout = zklock.WithTimeout(patience / 2), zklock.WithTimeout(lockcore.CallTimeout)
 
 // A site is a root of its own on a server that tests share.
 type site struct {
@@ -39,12 +43,15 @@ func newSite(t *testing.T, srv *zktest.Server) *site {
 }
 
 func (s *site) direct(opts ...zklock.Option) *zklock.Locker {
-	return ready(s.t, open(s.t, []string{s.srv.Addr()}, append(opts, zklock.WithRoot(s.root))...))
+	return s.connect(s.srv.Addr(), opts)
 }
 
 func (s *site) proxied(opts ...zklock.Option) *zklock.Locker {
-	opts = append(opts, zklock.WithRoot(s.root), zklock.WithObserver(s.events.Observe))
-	return ready(s.t, open(s.t, []string{s.proxy.Addr()}, opts...))
+	return s.connect(s.proxy.Addr(), append(opts, zklock.WithObserver(s.events.Observe)))
+}
+
+func (s *site) connect(addr string, opts []zklock.Option) *zklock.Locker {
+	return ready(s.t, open(s.t, []string{addr}, append([]zklock.Option{zklock.WithRoot(s.root), longTimeout}, opts...)...))
 }
 
 // children lists a path under the root.

@@ -35,6 +35,9 @@ func TestOneServer(t *testing.T) {
 		"unanswered entries are removed":               unansweredEntriesAreRemoved,
 		"holders and waiters survive a reconnect":      reconnectKeepsClaims,
 		"a hanging server is skipped":                  hangingServerIsSkipped,
+		"a silent connection is replaced":              silentConnectionIsReplaced,
+		"a long timeout outlasts a stall":              longTimeoutOutlastsStall,
+		"refused writes stay an outage":                refusedWritesStayAnOutage,
 		"other identities have no access":              otherIdentitiesHaveNoAccess,
 		"an ACL admits several identities":             aclAdmitsSeveralIdentities,
 		"Close keeps held keys until the session ends": closeKeepsHeldKeys,
@@ -178,7 +181,7 @@ func lostReplyIsRecovered(t *testing.T, s *site) {
 // The session outlasts the test, so only the Locker can remove the entry.
 func unansweredEntriesAreRemoved(t *testing.T, s *site) {
 	var dropped atomic.Bool
-	l := s.proxied(zklock.WithSessionTimeout(time.Minute), withTap(func(packet []byte) bool {
+	l := s.proxied(defaultTimeout, zklock.WithSessionTimeout(time.Minute), withTap(func(packet []byte) bool {
 		if namesEntry(packet) && !dropped.Swap(true) {
 			s.proxy.DropReplies(true)
 		}
@@ -225,6 +228,51 @@ func hangingServerIsSkipped(t *testing.T, s *site) {
 		return new(net.Dialer).DialContext(ctx, network, addr)
 	}))
 	require.Less(t, time.Since(start), shortSession)
+}
+
+// The old connection is silent and a new one works, as after a NAT timeout.
+func silentConnectionIsReplaced(t *testing.T, s *site) {
+	var silent atomic.Bool
+	l := s.proxied(zklock.WithTimeout(3*time.Second), zklock.WithSessionTimeout(time.Minute),
+		zklock.WithDialer(func(ctx context.Context, network, addr string) (net.Conn, error) {
+			if silent.Load() {
+				addr = s.srv.Addr()
+			}
+			return new(net.Dialer).DialContext(ctx, network, addr)
+		}))
+	lease := hold(t, l, "held")
+	silent.Store(true)
+	s.proxy.BlackHole(true)
+	_, _ = l.Acquire(t.Context(), "first", lock.Options{})
+	hold(t, l, "second")
+	release(t, lease)
+}
+
+func longTimeoutOutlastsStall(t *testing.T, s *site) {
+	l := s.proxied(longTimeout)
+	s.proxy.Hold(true)
+	time.AfterFunc(1500*time.Millisecond, func() { s.proxy.Hold(false) })
+	hold(t, l, "key")
+}
+
+func refusedWritesStayAnOutage(t *testing.T, s *site) {
+	l := s.proxied()
+	allow := func(rights int32) {
+		_, err := s.admin.SetACL(s.root+"/locks", zk.WorldACL(rights), -1)
+		require.NoError(t, err)
+	}
+	allow(zk.PermRead | zk.PermAdmin)
+	_, err := l.Acquire(t.Context(), "key", lock.Options{})
+	require.ErrorIs(t, err, lock.ErrUnavailable)
+
+	time.Sleep(time.Second)                  // the shortest time until a recovery is reported
+	_, err = l.Interrupt(t.Context(), "key") // only reads
+	require.NoError(t, err)
+	require.Len(t, s.events.All(), 1)
+
+	allow(zk.PermAll)
+	hold(t, l, "key")
+	guardtest.Await[lock.BackendRecovered](t, &s.events)
 }
 
 func asUser(name string) zklock.Option { return zklock.WithAuth("digest", []byte(name+":secret")) }

@@ -30,6 +30,8 @@ type session struct {
 	health *lockcore.Health
 	checks singleflight.Group
 
+	refusesLocks atomic.Bool // whether the ensemble replied to the latest acquire with an error
+
 	lifetime context.Context
 	stop     context.CancelFunc
 	beating  sync.WaitGroup
@@ -56,11 +58,19 @@ func (s *session) do(ctx context.Context, op operation) error {
 	err := s.run(ctx, op)
 	switch {
 	case isAnswer(err):
-		s.health.Succeeded(ctx)
+		s.succeeded(ctx)
 	case !errors.Is(ctx.Err(), context.Canceled):
 		s.health.Failed(ctx, err)
 	}
 	return err
+}
+
+// succeeded reports a successful call. If the ensemble refuses new locks, for example
+// because of access rights or a quota, other calls do not end the outage.
+func (s *session) succeeded(ctx context.Context) {
+	if !s.refusesLocks.Load() {
+		s.health.Succeeded(ctx)
+	}
 }
 
 // run waits for op until ctx is done, but at most for the time of [WithTimeout].
@@ -68,11 +78,15 @@ func (s *session) run(ctx context.Context, op operation) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, s.config.timeout)
 	defer cancel()
 	result := make(chan error, 1)
+	start, reconnectIfSilent := time.Now(), s.client.Load().watchSilence()
 	go s.repeat(ctx, op, result)
 	select {
 	case err = <-result:
 	case <-ctx.Done():
 		err = s.client.Load().noReply()
+		if time.Since(start) > s.config.timeout/2 { // the caller's deadline can be much shorter
+			reconnectIfSilent()
+		}
 	}
 	if isAnswer(err) {
 		return err
@@ -147,7 +161,7 @@ func (s *session) heartbeat() {
 		case err != nil:
 			s.health.Failed(s.lifetime, err)
 		case s.health.Err() == nil: // Sync needs no access rights, so it must not overrule the probe
-			s.health.Succeeded(s.lifetime)
+			s.succeeded(s.lifetime)
 		}
 
 		cl := s.client.Load()

@@ -49,7 +49,7 @@ func TestServiceReturnsAfterTheServerHasLostItsData(t *testing.T) {
 	old, empty := zktest.Start(t), zktest.Start(t)
 	var current atomic.Pointer[zktest.Server]
 	current.Store(old)
-	l := open(t, []string{old.Addr()}, zklock.WithSessionTimeout(shortSession),
+	l := open(t, []string{old.Addr()}, zklock.WithTimeout(shortSession), zklock.WithSessionTimeout(shortSession),
 		zklock.WithDialer(func(ctx context.Context, network, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, network, current.Load().Addr())
 		}))
@@ -77,5 +77,5 @@ func TestTLS(t *testing.T) {
 
 	dialer := tls.Dialer{Config: &tls.Config{RootCAs: x509.NewCertPool()}}
 	dialer.Config.RootCAs.AddCert(web.Certificate())
-	release(t, hold(t, ready(t, open(t, []string{addr}, zklock.WithDialer(dialer.DialContext))), "key"))
+	release(t, hold(t, ready(t, open(t, []string{addr}, longTimeout, zklock.WithDialer(dialer.DialContext))), "key"))
 }

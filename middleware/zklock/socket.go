@@ -26,20 +26,22 @@ const (
 type socket struct {
 	net.Conn
 	client *client
+	hangUp func() // function that closes the connection without blocking
 
 	// Only Read uses these fields.
 	replies   io.Reader // nil before the handshake
 	lastRead  time.Time
 	restoring bool // whether awaitWatches is still necessary
 
-	established atomic.Bool // whether the handshake is complete
-	requested   atomic.Bool // whether a request other than authentication was sent
+	reads       atomic.Uint64 // number of completed calls of Read
+	established atomic.Bool   // whether the handshake is complete
+	requested   atomic.Bool   // whether a request other than authentication was sent
 	watchesSent chan struct{}
 	watchesOnce sync.Once
 }
 
-func newSocket(conn net.Conn, cl *client) *socket {
-	return &socket{Conn: conn, client: cl, lastRead: time.Now(), watchesSent: make(chan struct{})}
+func newSocket(conn net.Conn, cl *client, hangUp func()) *socket {
+	return &socket{Conn: conn, client: cl, hangUp: hangUp, lastRead: time.Now(), watchesSent: make(chan struct{})}
 }
 
 func (s *socket) Read(p []byte) (int, error) {
@@ -53,6 +55,7 @@ func (s *socket) Read(p []byte) (int, error) {
 		}
 	}
 	n, err := s.replies.Read(p)
+	s.reads.Add(1)
 	if s.restoring && s.requested.Load() {
 		s.awaitWatches()
 	}

@@ -29,8 +29,8 @@ func open(t *testing.T, servers []string, opts ...zklock.Option) *zklock.Locker 
 
 func TestNewReportsAllInvalidArguments(t *testing.T) {
 	_, err := zklock.New(nil, nil, zklock.WithSessionTimeout(10), zklock.WithAuth("", []byte("secret")),
-		zklock.WithACL(nil), zklock.WithDialer(nil), zklock.WithObserver(nil))
-	for _, want := range []string{"servers is empty", "option 1 of 6", "WithSessionTimeout", "WithAuth", "WithACL", "WithDialer", "WithObserver"} {
+		zklock.WithACL(nil), zklock.WithDialer(nil), zklock.WithObserver(nil), zklock.WithTimeout(0))
+	for _, want := range []string{"servers is empty", "option 1 of 7", "WithTimeout", "WithSessionTimeout", "WithAuth", "WithACL", "WithDialer", "WithObserver"} {
 		assert.ErrorContains(t, err, want)
 	}
 	assert.NotContains(t, err.Error(), "secret")
