@@ -6,6 +6,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -37,6 +38,7 @@ func queueBehind(o lock.Options, wait time.Duration) lock.Options {
 func (req *request) acquire(o lock.Options) (err error) {
 	g := req.guard
 	s := &scope{Context: req.ctx, guard: g, key: req.key, shared: req.run != nil}
+	s.outage = outage.Policy{Wait: req.outageWait, RequireRedis: g.fallback == nil && outage.LocksInRedis(g.locks)}
 	if req.outerLease != nil {
 		req.supervise(lock.NewContext(s, req.outerLease), req.outerLease)
 		return nil
@@ -79,33 +81,43 @@ func (req *request) waitForKey(ctx context.Context, o lock.Options) (lock.Lease,
 	if lease, err := req.callLocker(ctx, try, o.Wait); !worthWaiting(err, o.Wait) || is[*lock.SameError](err) {
 		return lease, err
 	}
+	if req.outageWait != nil { // the try may have waited for an outage
+		deadline = time.Now().Add(o.Wait)
+	}
 	if req.spending != nil {
-		if err := req.spending.Look(ctx); is[*DeniedError](err) {
+		// An earlier attempt may have used the last of the quota, and its retry costs nothing.
+		if err := req.spending.Look(ctx); is[*DeniedError](err) && !req.hasRecord() {
 			return nil, err
 		}
 	}
-	if req.needsReadAhead() {
-		_, _ = req.peekBody(maxReadAhead) // the handler will read the same error
-	}
+	req.readAhead()
 	req.waited = true
 	return req.callLocker(ctx, o.WaitUntil(deadline), 0)
 }
 
+// readAhead reads a small body before the request waits; see needsReadAhead.
+func (req *request) readAhead() {
+	if req.needsReadAhead() {
+		_, _ = req.peekBody(maxReadAhead) // the handler will read the same error
+	}
+}
+
 // worthWaiting reports whether a try that failed with err can succeed within wait.
 func worthWaiting(err error, wait time.Duration) bool {
-	if outage, ok := errors.AsType[*lock.UnavailableError](err); ok {
-		return outage.After <= wait
+	if known, ok := errors.AsType[*lock.UnavailableError](err); ok {
+		return known.After <= wait
 	}
 	return errors.Is(err, lock.ErrBusy)
 }
 
-// callLocker calls Acquire once. nextWait is the Wait of the call that will follow
-// if waiting is worthwhile.
+// callLocker acquires the key from the Locker and the fallback. nextWait is the Wait of the
+// call that will follow if waiting is worthwhile.
 func (req *request) callLocker(ctx context.Context, o lock.Options, nextWait time.Duration) (lease lock.Lease, err error) {
+	primary := func() (lock.Lease, error) { return req.acquirePrimary(ctx, o, nextWait) }
 	if g := req.guard; g.fallback != nil {
-		lease, err = g.fallback.acquire(ctx, req.key, o, nextWait)
+		lease, err = g.fallback.acquire(ctx, req.key, o, nextWait, primary)
 	} else {
-		lease, err = g.locks.Acquire(ctx, req.key, o)
+		lease, err = primary()
 	}
 	if err != nil {
 		return nil, err
@@ -144,7 +156,7 @@ func (req *request) release(out *outcome) {
 	}
 	ctx, hold := context.WithoutCancel(req.r.Context()), req.elapsed()-req.acquired
 	req.guard.holds.observe(hold)
-	err := req.lease.Release(ctx)
+	err := req.releaseAfterStore(ctx)
 	req.noteResult(out)
 	req.observe(ctx, lock.Released{Key: req.key, Fence: req.lease.Fence(), Hold: hold, Err: err})
 }

@@ -4,15 +4,27 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
+
+var notRecorded = degrade.Problem{
+	Feature: degrade.Replay, Cause: "store_unavailable",
+	Message: "a request ran without a record during an outage, so its retry runs again: use WithOutageWait for short outages",
+}
 
 // claimRecord records that the handler is about to run. If done is true, the handler
 // must not run, for example because an equal request finished during the wait.
 func (req *request) claimRecord() (out outcome, done bool) {
-	if _, onFallback := req.lease.(*fallbackLease); req.entry == nil || onFallback || req.guard.locks == lock.Open {
+	if req.entry == nil || req.guard.locks == lock.Open {
+		return outcome{}, false
+	}
+	if lease, onFallback := req.lease.(*fallbackLease); onFallback {
+		req.guard.problems.Report(req.ctx, notRecorded, lease.primaryErr)
 		return outcome{}, false
 	}
 	err := context.Cause(req.ctx)
@@ -34,7 +46,10 @@ func (req *request) claimRecord() (out outcome, done bool) {
 		err = denyCancelled(req.ctx)
 	case errors.Is(err, ErrInProgress):
 		err = deny(InProgress, "", err)
-	case err == nil, req.mayRunUnrecorded(err):
+	case err == nil:
+		return outcome{}, false
+	case req.mayRunUnrecorded(err):
+		req.guard.problems.Report(req.ctx, notRecorded, err)
 		return outcome{}, false
 	}
 	return req.reject(err), true
@@ -45,4 +60,33 @@ func (req *request) store(out *outcome) {
 	if req.claim != nil && req.claim.End(context.WithoutCancel(req.ctx), req.cause) {
 		out.partial = true
 	}
+}
+
+// maxPendingHold limits the time for which a key stays held for a pending record. Without a
+// limit, an outage of only the record store would also block the requests that need no record.
+const maxPendingHold = 30 * time.Second
+
+var errReleasePending = fmt.Errorf("middleware: %w: the key will be released when the response is stored", lock.ErrUnavailable)
+
+// releaseAfterStore releases the lease. If the record is still being written in the background,
+// the release follows that write. Otherwise a retry would find a claim without a holder, and
+// would be rejected as OutcomeUnknown.
+func (req *request) releaseAfterStore(ctx context.Context) error {
+	lease := req.lease
+	claim, ok := req.claim.(interface{ Pending() *pending.Signal })
+	if !ok || !req.entry.Keyed || claim.Pending() == nil {
+		return lease.Release(ctx)
+	}
+	if paired, ok := lease.(*pairedLease); ok {
+		paired.releaseSecondary(ctx) // the fallback must serve the key during the outage
+	}
+	limit := time.AfterFunc(maxPendingHold, claim.Pending().Fire)
+	release := func() error {
+		limit.Stop()
+		return lease.Release(ctx)
+	}
+	if !claim.Pending().Then(func() { _ = release() }) { // after a failure, the TTL frees the key
+		return release()
+	}
+	return errReleasePending
 }

@@ -38,8 +38,8 @@ type fallbackLocker struct {
 	name               string // of secondary, for events
 	observer           lock.Observer
 
-	mu      sync.Mutex             // guards writes to current and the fields of every outage
-	current atomic.Pointer[outage] // nil if the primary is available
+	mu      sync.Mutex                     // guards writes to current and the fields of every period
+	current atomic.Pointer[fallbackPeriod] // nil if the primary is available
 }
 
 func newFallbackLocker(primary, secondary lock.Locker, observer lock.Observer) *fallbackLocker {
@@ -52,9 +52,9 @@ func newFallbackLocker(primary, secondary lock.Locker, observer lock.Observer) *
 
 // acquire takes key from both Lockers, or from the one that is available. It returns
 // the primary's error if the primary expects to recover within nextWait.
-func (f *fallbackLocker) acquire(ctx context.Context, key string, o lock.Options, nextWait time.Duration) (lock.Lease, error) {
+func (f *fallbackLocker) acquire(ctx context.Context, key string, o lock.Options, nextWait time.Duration, acquirePrimary func() (lock.Lease, error)) (lock.Lease, error) {
 	deadline := time.Now().Add(o.Wait)
-	lease, err := f.primary.Acquire(ctx, key, o)
+	lease, err := acquirePrimary()
 	switch {
 	case errors.Is(err, lock.ErrUnavailable) && ctx.Err() == nil && !worthWaiting(err, nextWait):
 		return f.acquireSecondary(ctx, key, o.WaitUntil(deadline), err)
@@ -106,7 +106,7 @@ func (f *fallbackLocker) interrupt(ctx context.Context, key string) (bool, error
 // A fallbackLease is held only in the secondary Locker.
 type fallbackLease struct {
 	lock.Lease
-	outage     *outage
+	outage     *fallbackPeriod
 	primaryErr error
 }
 
@@ -143,8 +143,12 @@ func (p *pairedLease) Context() context.Context { return p.ctx }
 
 // Release frees the secondary first, so that the primary's next holder need not wait for it.
 func (p *pairedLease) Release(ctx context.Context) error {
+	p.releaseSecondary(ctx)
+	return p.Lease.Release(ctx)
+}
+
+func (p *pairedLease) releaseSecondary(ctx context.Context) {
 	p.disarm()
 	p.cancel(lock.ErrReleased)
 	_ = p.secondary.Release(ctx) // after a failure, the TTL frees the key
-	return p.Lease.Release(ctx)
 }

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"net/http"
 	"sync"
-	"time"
 
 	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/reqbody"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -24,6 +24,7 @@ type Guard struct {
 	bodies   *reqbody.Pool
 	routes   sync.Map // route name to *telemetry.Route
 	problems degrade.Reporter
+	outages  outage.Tracker
 }
 
 // NewGuard returns a Guard that derives a key from each request and locks it in
@@ -40,7 +41,7 @@ func NewGuard(locks lock.Locker, key keyfuncs.Func, opts ...Option) (*Guard, err
 		return nil, err
 	}
 	g := &Guard{config: c, locks: locks, key: key, bodies: reqbody.NewPool(c.maxBody, c.bodyMemory)}
-	g.problems.Observer = c.observer
+	g.problems.Observer, g.outages.Limit = c.observer, c.outageWait
 	if c.fallbackLocks != nil {
 		g.fallback = newFallbackLocker(locks, c.fallbackLocks, c.observer)
 	}
@@ -81,7 +82,7 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 		g.Resume(w, r)
 		return false
 	}
-	req := request{guard: g, client: w, r: r, next: next, body: r.Body, arrived: time.Now(), details: g.newDetails(r)}
+	req := g.newRequest(w, r, next)
 	defer req.buffers.Close()
 	if err := req.classify(); err != nil {
 		return req.respond(req.reject(err))
@@ -125,6 +126,8 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	if err := req.reserve(); err != nil {
 		return req.reject(err)
 	}
-	req.openLog(ctx)
+	if err := req.openLog(ctx); err != nil {
+		return req.reject(err)
+	}
 	return req.runHandler()
 }

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -49,6 +50,12 @@ func (req *request) join() outcome {
 			continue
 		case denied != nil && denied.Reason == Busy && time.Now().Before(deadline):
 			continue // the leader's wait has ended, but this request has time left
+		case errors.Is(err, ErrNotStarted) && req.outageWait.AfterContention(req.r.Context()),
+			!errors.Is(err, ErrBrokenOff) && req.outageWait.Again(req.r.Context(), outage.Follow, err):
+			// An outage delays the leader. Running alone would repeat the leader's work.
+			deadline = time.Now().Add(o.Wait)
+			call.Until = time.Now().Add(max(o.Wait, maxTry))
+			continue
 		}
 		return req.afterFollowing(err)
 	}

@@ -2,8 +2,11 @@ package middleware
 
 import (
 	"errors"
+	"io"
+	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -20,7 +23,11 @@ func (req *request) lookUp() (out outcome, done bool) {
 	if req.entry == nil {
 		return outcome{}, false
 	}
-	switch err := req.guard.recorder.Replay(req.client, req.r, req.entry.Entry); {
+	err := req.guard.recorder.Replay(req.client, req.r, req.entry.Entry)
+	for !errors.Is(err, ErrBrokenOff) && req.outageWait.Again(req.r.Context(), outage.LookUp, err) {
+		err = req.guard.recorder.Replay(req.client, req.r, req.entry.Entry)
+	}
+	switch {
 	case err == nil, errors.Is(err, ErrBrokenOff):
 		return req.replayed(err), true
 	case errors.Is(err, ErrInProgress):
@@ -45,3 +52,20 @@ func (req *request) replayed(err error) outcome {
 }
 
 func (req *request) inProgress() bool { return req.entry != nil && req.entry.inProgress }
+
+// hasRecord reports whether an equal request has claimed or written the record by now.
+func (req *request) hasRecord() bool {
+	if req.entry == nil || req.inProgress() {
+		return req.inProgress()
+	}
+	err := req.guard.recorder.Replay(closedWriter{}, req.r, req.entry.Entry)
+	req.entry.inProgress = req.entry.Keyed && errors.Is(err, ErrInProgress)
+	return !errors.Is(err, ErrNoRecord)
+}
+
+// A closedWriter ends a replay at its first write.
+type closedWriter http.Header
+
+func (w closedWriter) Header() http.Header     { return http.Header(w) }
+func (closedWriter) WriteHeader(int)           {}
+func (closedWriter) Write([]byte) (int, error) { return 0, io.ErrClosedPipe }

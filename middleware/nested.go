@@ -5,6 +5,7 @@ import (
 	"reflect"
 
 	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -16,6 +17,7 @@ type scope struct {
 	key    string
 	lease  lock.Lease // nil unless this guard has acquired the key
 	shared bool       // whether the response goes through a Sharer
+	outage outage.Policy
 }
 
 type scopeKey struct{}
@@ -26,6 +28,8 @@ func (s *scope) Value(key any) any {
 		return s
 	case degrade.ContextKey:
 		return &s.guard.problems
+	case outage.ContextKey:
+		return &s.outage
 	}
 	return s.Context.Value(key)
 }

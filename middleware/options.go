@@ -19,6 +19,7 @@ type Option func(*config) error
 type config struct {
 	acquire       lock.Options
 	maxHold       time.Duration
+	outageWait    time.Duration
 	grace         time.Duration // argument of WithInterrupt
 	fallbackLocks lock.Locker
 	skip          func(*http.Request) bool

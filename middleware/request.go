@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/reqbody"
 	"github.com/reqlock/reqlock/internal/telemetry"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -22,6 +23,8 @@ type request struct {
 	buffers reqbody.Account
 	arrived time.Time
 	details *telemetry.Details // nil without WithObserver
+
+	outageWait *outage.Wait // nil without WithOutageWait
 
 	// classify
 	key        string
@@ -56,6 +59,13 @@ type request struct {
 
 	// runHandler
 	cause error // reason why the handler did not complete its response; see Claim.End
+}
+
+func (g *Guard) newRequest(w http.ResponseWriter, r *http.Request, next http.Handler) request {
+	return request{
+		guard: g, client: w, r: r, next: next, body: r.Body,
+		arrived: time.Now(), details: g.newDetails(r), outageWait: g.outages.NewWait(),
+	}
 }
 
 // An outcome describes what respond must still do. The zero value means that the

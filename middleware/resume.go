@@ -7,7 +7,9 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/detach"
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/respwriter"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -24,7 +26,7 @@ func (g *Guard) Resume(w http.ResponseWriter, r *http.Request) {
 	if g.resumer == nil {
 		panic("middleware: Guard.Resume: the guard does not have WithResume")
 	}
-	req := request{guard: g, client: w, r: r, body: r.Body, arrived: time.Now(), details: g.newDetails(r)}
+	req := g.newRequest(w, r, nil)
 	defer req.buffers.Close()
 	req.respond(req.resume())
 }
@@ -61,7 +63,11 @@ func (req *request) resume() outcome {
 	if err := req.identifyStream(); err != nil {
 		return req.reject(err)
 	}
-	switch streamed, err := g.resumer.Resume(req.client, req.r, req.stream.Stream); {
+	streamed, err := g.resumer.Resume(req.client, req.r, req.stream.Stream)
+	for !(streamed && err != nil) && req.outageWait.Again(ctx, outage.ReadLog, err) {
+		streamed, err = g.resumer.Resume(req.client, req.r, req.stream.Stream)
+	}
+	switch {
 	case streamed:
 		req.observe(ctx, lock.Joined{Key: req.key, Took: req.elapsed(), Err: err})
 		if err != nil && !clientLeft(ctx) {
@@ -74,12 +80,17 @@ func (req *request) resume() outcome {
 	return outcome{}
 }
 
-// openLog starts the log and lets the handler survive a disconnect. A failure does not reject
-// the request, and the Locker reports it. ctx is the argument of execute.
-func (req *request) openLog(ctx context.Context) {
+var notLogged = degrade.Problem{
+	Feature: degrade.Resume, Cause: "store_unavailable",
+	Message: "a stream started during an outage, so clients cannot resume it: use WithOutageWait for short outages",
+}
+
+// openLog starts the log and lets the handler survive a disconnect. An outage does not reject
+// the request. ctx is the argument of execute.
+func (req *request) openLog(ctx context.Context) error {
 	s := req.stream
 	if s == nil {
-		return
+		return nil
 	}
 	client := req.client
 	run, shared := req.run.(resumableRun)
@@ -89,9 +100,15 @@ func (req *request) openLog(ctx context.Context) {
 			run.StopPacing()
 		}
 	}
-	log, err := req.guard.resumer.Open(req.ctx, s.Stream)
+	log, err := outage.Retry(req.ctx, req.outageWait, outage.OpenLog, func() (StreamLog, error) {
+		return req.guard.resumer.Open(req.ctx, s.Stream)
+	})
 	if err != nil {
-		return
+		if req.ctx.Err() != nil {
+			return denyCancelled(req.ctx)
+		}
+		req.guard.problems.Report(req.ctx, notLogged, err)
+		return nil
 	}
 	s.log = log
 	if shared {
@@ -103,6 +120,7 @@ func (req *request) openLog(ctx context.Context) {
 	// A leader needs this writer too, because a private response bypasses the Sharer.
 	s.writer, req.w = detach.NewWriter(ctx, req.w)
 	req.surviveDisconnect()
+	return nil
 }
 
 // logged reports whether openLog has succeeded.

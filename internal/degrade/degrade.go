@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"sync"
 
+	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -40,15 +41,25 @@ type Reporter struct {
 // Report sends [lock.Unprotected]. The first call for a feature and cause also sends
 // [lock.Degraded]. err adds details to that warning, and can be nil.
 func (r *Reporter) Report(ctx context.Context, p Problem, err error) {
+	r.report(p, err, func(e lock.Event) { r.Observer(ctx, e) })
+}
+
+// ReportInBackground is like Report outside a request. It logs a panic of the observer, which
+// would otherwise end the process.
+func (r *Reporter) ReportInBackground(p Problem, err error) {
+	r.report(p, err, func(e lock.Event) { lockcore.Notify(context.Background(), r.Observer, e) })
+}
+
+func (r *Reporter) report(p Problem, err error, send func(lock.Event)) {
 	event := lock.Unprotected{Feature: string(p.Feature), Cause: p.Cause}
 	if _, warned := r.warned.LoadOrStore(event, nil); !warned {
 		warning := fmt.Errorf("%s: %s: %s", p.Feature, p.Cause, p.Message)
 		if err != nil {
 			warning = fmt.Errorf("%w: %w", warning, err)
 		}
-		r.Observer(ctx, lock.Degraded{Err: warning})
+		send(lock.Degraded{Err: warning})
 	}
-	r.Observer(ctx, event)
+	send(event)
 }
 
 // ContextKey is the context key of a *[Reporter]. The context of a guard's lease has one.

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -117,23 +119,36 @@ func (b *Budget) Reserve(ctx context.Context, subject string, limits []Limit, to
 	if tokens < 0 || tokens > maxN {
 		return nil, fmt.Errorf("quota: %d tokens: must be from 0 to %d", tokens, int64(maxN))
 	}
-	r, _, err := b.reserve(ctx, ask{subject, limits, tokens})
+	r, _, err := b.reserve(ctx, ask{subject, limits, tokens}, outage.Policy{})
 	return r, err
 }
 
+var countedLocally = degrade.Problem{
+	Feature: degrade.Quota, Cause: "store_unavailable",
+	Message: "Redis is unavailable, so each process counts the limits separately: add a calendar limit to reject requests instead",
+}
+
 // reserve also returns the usage of each limit.
-func (b *Budget) reserve(ctx context.Context, a ask) (*Reservation, []reservations.Standing, error) {
+func (b *Budget) reserve(ctx context.Context, a ask, policy outage.Policy) (*Reservation, []reservations.Standing, error) {
 	if ctx.Err() != nil {
 		return nil, nil, context.Cause(ctx)
 	}
 	store := b.store
 	asked := reservations.Reservation{ID: rand.Text(), Limits: a.stored(), Tokens: a.tokens, TTL: TTL}
 	reply, err := store.Reserve(ctx, a.subject, asked)
+	for policy.Wait.Again(ctx, outage.Reserve, err) || err == nil && reply.Denied >= 0 && policy.Wait.AfterContention(ctx) {
+		asked.ID = rand.Text() // the store cancels the ID of a call that got no reply
+		reply, err = store.Reserve(ctx, a.subject, asked)
+	}
 	switch {
 	case b.fallback == nil:
 	case err == nil:
 		b.fallback.letGo()
-	case errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, reservations.ErrRefused) && !slices.ContainsFunc(a.limits, Limit.isBudget):
+	case policy.RequireRedis, errors.Is(err, reservations.ErrRefused), slices.ContainsFunc(a.limits, Limit.isBudget):
+	case ctx.Err() != nil:
+		err = context.Cause(ctx)
+	case errors.Is(err, lock.ErrUnavailable):
+		degrade.From(ctx).ReportInBackground(countedLocally, err) // a guard can reserve on another goroutine
 		store = b.fallback
 		reply, err = store.Reserve(ctx, a.subject, asked)
 	}

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/reqlock/reqlock/internal/modelapi"
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -61,7 +62,7 @@ func (s *spending) Look(ctx context.Context) error {
 
 // Reserve implements [middleware.Spending].
 func (s *spending) Reserve(ctx context.Context) (event lock.Reserved, err error) {
-	s.reserved, s.stands, err = s.budget.reserve(ctx, s.ask)
+	s.reserved, s.stands, err = s.budget.reserve(ctx, s.ask, outage.From(ctx))
 	return lock.Reserved{Subject: s.ask.subject, Tokens: s.ask.tokens}, s.denied(err)
 }
 

@@ -11,6 +11,8 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/expiry"
+	"github.com/reqlock/reqlock/internal/outage"
+	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/internal/records"
 	"github.com/reqlock/reqlock/internal/redisconn"
 	"github.com/reqlock/reqlock/internal/reservations"
@@ -26,6 +28,7 @@ import (
 // A Locker holds leases on keys in Redis. Create one per process with [New] or
 // [NewQuorum]. Its methods can be called concurrently.
 type Locker struct {
+	inRedis
 	locks        *mutex.Locker
 	records      records.Store
 	reservations reservations.Store
@@ -36,6 +39,14 @@ type Locker struct {
 	expiries  *expiry.Watcher    // nil without WithExpiryEvents
 	cancel    context.CancelFunc // ends node.Env.Lifetime
 	closeOnce sync.Once
+}
+
+type inRedis = outage.RedisLocker
+
+// A recordStore owns the Locker's queue of failed writes, which the quota store shares.
+type recordStore struct {
+	records.Store
+	pending.Owner
 }
 
 var _ lock.Locker = (*Locker)(nil)
@@ -75,10 +86,11 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 	} else {
 		router = route.NewSingle(env, single)
 	}
+	store := &recordStore{Store: recordstore.New(router)}
 	l := &Locker{
 		locks:        mutex.New(router, c.handoff),
-		records:      recordstore.New(router),
-		reservations: quotastore.New(router),
+		records:      store,
+		reservations: quotastore.New(router, pending.Of(store)),
 		runs:         runlink.New(router),
 		logs:         runlink.NewLogStore(router),
 		servers:      router,
@@ -102,10 +114,11 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 	}
 	env, cancel := c.newEnv()
 	quorum := route.NewQuorum(env, masters)
+	store := &recordStore{Store: recordstore.NewQuorum(quorum)}
 	l := &Locker{
 		locks:        mutex.NewQuorum(quorum, c.handoff),
-		records:      recordstore.NewQuorum(quorum),
-		reservations: quotastore.NewQuorum(quorum),
+		records:      store,
+		reservations: quotastore.NewQuorum(quorum, pending.Of(store)),
 		servers:      quorum,
 		expiries:     c.watchExpiries(clients[0]),
 		cancel:       cancel,
@@ -169,13 +182,15 @@ func (l *Locker) Runs() runs.Link { return l.runs }
 func (l *Locker) Logs() runs.LogStore { return l.logs }
 
 // Close stops the Locker and closes its connections. Call it after http.Server.Shutdown,
-// when no guarded handler is running.
+// when no guarded handler is running. If records or charges are still waiting for Redis,
+// Close first retries them for three seconds.
 //
 // A lease that is still held ends with [lock.ErrLost], and its key becomes free when its
 // TTL has passed. Waiting and later calls get [lock.ErrUnavailable]. If Redis does not
 // respond, Close takes up to five seconds with the default timeout. Further calls do nothing.
 func (l *Locker) Close() (err error) {
 	l.closeOnce.Do(func() {
+		pending.Of(l.records).Close()
 		l.cancel()
 		l.locks.Close()
 		err = l.servers.Close()

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/internal/transcript"
 	"github.com/reqlock/reqlock/middleware"
 )
@@ -20,6 +21,7 @@ type claim struct {
 	tee    *transcript.Tee
 
 	saveCalled atomic.Bool
+	stored     *pending.Signal // nil unless a write continues in the background
 }
 
 func (c *claim) data() string {
@@ -102,29 +104,4 @@ func (c *claim) tombstone(reason middleware.Reason) *record {
 		return nil
 	}
 	return &record{work: c.entry.Work, state: tombstone, reason: string(reason)}
-}
-
-// write replaces the claim with r, unless another request has taken the claim over.
-func (c *claim) write(ctx context.Context, r *record) {
-	data := c.encode(r)
-	retryOnce(func() error {
-		written, err := c.of.store.Write(ctx, id(c.entry), c.fence, data, c.keep())
-		if legacy, ok := c.of.legacyID(c.entry); ok && written {
-			_, err = c.of.store.Write(ctx, legacy, c.fence, r.withLegacyWork(legacy.Name).encode(), c.keep())
-		}
-		return err
-	})
-}
-
-func (c *claim) drop(ctx context.Context) {
-	retryOnce(func() error { return c.of.store.Drop(ctx, id(c.entry), c.fence) })
-}
-
-// retryOnce repeats a call that fails quickly. If both attempts fail, the claim
-// remains and retries get OutcomeUnknown.
-func retryOnce(call func() error) {
-	start := time.Now()
-	if call() != nil && time.Since(start) < 250*time.Millisecond {
-		_ = call()
-	}
 }

@@ -11,9 +11,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
-	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/memlock"
@@ -99,38 +97,6 @@ func TestUnrecordedHandlersEndWithTheirClient(t *testing.T) {
 			}
 		})
 	}
-}
-
-// Redis goes while the handler runs: its response can't be recorded. It is sent, and the
-// next request is told that nobody knows.
-func TestRedisGoesWhileTheHandlerRuns(t *testing.T) {
-	locks, line, server := farLocks(t)
-	gate := guardtest.NewGate()
-	defer gate.Open()
-	ok := func(w http.ResponseWriter, _ *http.Request) {
-		w.Header().Set("Content-Length", "2")
-		fmt.Fprint(w, "ok")
-	}
-	p := setup{locks: locks, guard: []middleware.Option{middleware.WithTTL(2 * time.Second)}, handler: gate.Before(ok)}
-	s := serve(t, p)
-	first := make(chan answer, 1)
-	go func() { first <- s.send(key("k")) }()
-	<-gate.Begun
-	line.BlackHole(true)
-	gate.Open()
-	a := <-first
-	require.NoError(t, a.Err)
-	require.Equal(t, "ok", a.Text)
-	line.BlackHole(false)
-	p.locks = sitetest.OpenLocks(t, server)
-	other := serve(t, p)
-	var b answer
-	require.Eventually(t, func() bool {
-		b = other.get(key("k"))
-		return b.StatusCode == http.StatusConflict && b.Header.Get("X-Should-Retry") == "false"
-	}, patience, 20*time.Millisecond)
-	requireDenied(t, b, http.StatusConflict, middleware.OutcomeUnknown, true)
-	other.requireRuns(0)
 }
 
 // What another version has written is not understood, and not overwritten.

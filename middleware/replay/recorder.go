@@ -10,6 +10,8 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/reqlock/reqlock/internal/outage"
+	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
@@ -21,6 +23,7 @@ import (
 type Recorder struct {
 	config
 	store   records.Store
+	pending *pending.Queue
 	legacy  bool // whether processes of the first release can share the store
 	canSave bool // whether handlers can call Save
 	lookups singleflight.Group
@@ -44,9 +47,9 @@ func New(locks *redislock.Locker, keep time.Duration, opts ...Option) *Recorder 
 		panic(fmt.Errorf("replay: New: %w", err))
 	}
 	if locks == nil {
-		return &Recorder{config: c, store: newMemory(c.entries, c.bytes)}
+		return &Recorder{config: c, store: newMemory(c.entries, c.bytes), pending: new(pending.Queue)}
 	}
-	return &Recorder{config: c, store: locks.Records(), legacy: true}
+	return &Recorder{config: c, store: locks.Records(), pending: pending.Of(locks.Records()), legacy: true}
 }
 
 // NewWithStore is like [New], but keeps the records in store. All processes that share
@@ -59,7 +62,7 @@ func NewWithStore(store records.Store, keep time.Duration, opts ...Option) *Reco
 	if err != nil {
 		panic(fmt.Errorf("replay: NewWithStore: %w", err))
 	}
-	return &Recorder{config: c, store: store, canSave: true}
+	return &Recorder{config: c, store: store, pending: pending.Of(store), canSave: true}
 }
 
 // Plan implements [middleware.Recorder].
@@ -131,9 +134,19 @@ func (rec *Recorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.
 	}
 	c := &claim{of: rec, entry: e, fence: fence, method: r.Method}
 	wanted := records.Claim{Fence: fence, Data: c.data(), Keep: c.keep(), Over: c.repeatable()}
-	found, err := rec.store.Claim(r.Context(), id(e), wanted)
+	ctx, sent := r.Context(), false
+	// The guard cannot repeat the whole call, because a store refuses a fence after its Drop.
+	found, err := outage.Retry(ctx, outage.From(ctx).Wait, outage.Claim, func() (*records.Record, error) {
+		if rec.pending.Backlogged() {
+			return nil, errBacklog
+		}
+		sent = true
+		return rec.store.Claim(ctx, id(e), wanted)
+	})
 	if err != nil {
-		c.drop(context.WithoutCancel(r.Context())) // it may have been claimed
+		if sent { // the record may have been claimed
+			_ = rec.store.Drop(context.WithoutCancel(ctx), id(e), fence) // the store repeats a failed Drop
+		}
 		return nil, err
 	}
 	if found == nil {

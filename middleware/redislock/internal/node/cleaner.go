@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// StoreCleanupTime is how long a failed drop or settlement is retried.
+	// StoreCleanupTime is how long a failed drop or cancellation is retried.
 	StoreCleanupTime = 10 * time.Minute
 
 	firstCleanupBackoff = async.Backoff(100 * time.Millisecond)

@@ -12,6 +12,8 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/node"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/route"
@@ -31,17 +33,19 @@ var (
 
 type store struct {
 	routerFor func(subject string) *route.Router
+	pending   *pending.Queue
+	problems  *degrade.Reporter // for reservations outside a guard
 }
 
-// New returns a store on the router's servers.
-func New(router *route.Router) reservations.Store {
-	return store{func(string) *route.Router { return router }}
+// New returns a store on the router's servers. failed repeats the settlements that fail.
+func New(router *route.Router, failed *pending.Queue) reservations.Store {
+	return store{func(string) *route.Router { return router }, failed, &degrade.Reporter{Observer: router.Env.Observe}}
 }
 
 // NewQuorum returns a store that assigns each subject to one member by rendezvous
 // hashing. Processes agree on the member even if they list the addresses in a
 // different order.
-func NewQuorum(q *route.Quorum) reservations.Store {
+func NewQuorum(q *route.Quorum, failed *pending.Queue) reservations.Store {
 	names := make([]string, len(q.Members))
 	seen := make(map[string]int)
 	for i, srv := range q.Members {
@@ -58,7 +62,7 @@ func NewQuorum(q *route.Quorum) reservations.Store {
 			}
 		}
 		return best
-	}}
+	}, failed, &degrade.Reporter{Observer: q.Env.Observe}}
 }
 
 func (s store) Reserve(ctx context.Context, subject string, r reservations.Reservation) (reservations.Reply, error) {
@@ -70,15 +74,19 @@ func (s store) Look(ctx context.Context, subject string, r reservations.Reservat
 }
 
 func (s store) Settle(ctx context.Context, subject, id string, tokens int64) error {
-	return s.update(ctx, node.OpSettle, subject, command(settleScript, id, tokens))
+	return s.settle(ctx, subject, command(settleScript, id, tokens))
 }
 
 func (s store) Cancel(ctx context.Context, subject, id string) error {
-	return s.update(ctx, node.OpSettle, subject, cancelCommand(id))
+	return s.settle(ctx, subject, cancelCommand(id))
 }
 
 func (s store) Renew(ctx context.Context, subject, id string, ttl time.Duration) error {
-	return s.update(ctx, node.OpRenewReservation, subject, command(renewScript, id, wire.Millis(ttl)))
+	c, err := s.do(ctx, node.OpRenewReservation, subject, command(renewScript, id, wire.Millis(ttl)))
+	if err == nil && c.Reply != int64(1) {
+		return reservations.ErrLapsed
+	}
+	return err
 }
 
 func (s store) reserve(ctx context.Context, op node.Op, subject string, r reservations.Reservation, mode string) (reply reservations.Reply, err error) {
@@ -100,13 +108,40 @@ func (s store) reserve(ctx context.Context, op node.Op, subject string, r reserv
 	return reply, err
 }
 
-// update runs a script that replies 1 if the reservation exists.
-func (s store) update(ctx context.Context, op node.Op, subject string, build node.BuildFunc) error {
-	c, err := s.do(ctx, op, subject, build)
-	settledEarlier := op == node.OpSettle && c.Uncertain // by an attempt whose reply was lost
-	if err == nil && c.Reply != int64(1) && !settledEarlier {
-		return reservations.ErrLapsed
+var chargeLost = degrade.Problem{
+	Feature: degrade.Quota, Cause: "charge_lost",
+	Message: "the usage of a request could not be stored, so its estimate stays charged: check the health of Redis",
+}
+
+// settle runs settle.lua, and repeats it in the background if it fails.
+func (s store) settle(ctx context.Context, subject string, build node.BuildFunc) error {
+	c, err := s.do(ctx, node.OpSettle, subject, build)
+	if err == nil {
+		if c.Reply != int64(1) && !c.Uncertain { // an attempt without a reply may have settled it
+			return reservations.ErrLapsed
+		}
+		return nil
 	}
+	problems, guarded := ctx.Value(degrade.ContextKey{}).(*degrade.Reporter)
+	if !guarded {
+		problems = s.problems
+	}
+	if c.RefusedPermanently() {
+		problems.ReportInBackground(chargeLost, err)
+		return err
+	}
+	s.pending.Add(pending.Write{
+		Size: len(subject),
+		Try: func() error {
+			_, err := s.do(context.Background(), node.OpSettle, subject, build)
+			return err
+		},
+		Done: func(err error) {
+			if err != nil {
+				problems.ReportInBackground(chargeLost, err)
+			}
+		},
+	})
 	return err
 }
 

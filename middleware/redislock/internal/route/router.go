@@ -57,8 +57,8 @@ func NewSingle(env *node.Env, client *redis.Client) *Router {
 // [node.Server.Send]. If the server did not run the command, Do returns
 // lock.ErrUnavailable, wire.ErrPoolBusy or the cause of ctx.
 //
-// A failed drop or settlement continues in the background. Otherwise a claim would
-// block retries for as long as records are kept, and a reservation would stay charged.
+// A failed drop continues in the background. Otherwise a claim would
+// block retries for as long as records are kept.
 func (r *Router) Do(ctx context.Context, maxWait time.Duration, c *node.Call) error {
 	err := r.send(ctx, maxWait, c)
 	if err != nil {
@@ -70,7 +70,7 @@ func (r *Router) Do(ctx context.Context, maxWait time.Duration, c *node.Call) er
 		}
 		err = wire.Unavailable(c.Err)
 	}
-	if (c.Op == node.OpDropRecord || c.Op == node.OpSettle) && c.Server != nil && !c.RefusedPermanently() {
+	if c.Op == node.OpDropRecord && c.Server != nil && !c.RefusedPermanently() {
 		c.Server.CleanUp(c.Key, node.StoreCleanupTime, c.Build)
 	}
 	return err

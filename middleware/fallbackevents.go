@@ -9,9 +9,9 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// An outage tracks one failure of the primary Locker, so that the observer receives
+// A fallbackPeriod tracks one outage of the primary Locker, so that the observer receives
 // one FallbackBegan and one FallbackEnded for it.
-type outage struct {
+type fallbackPeriod struct {
 	failed    time.Time // time of the latest ErrUnavailable
 	began     time.Time // time of FallbackBegan; zero until a handler has run
 	requests  int       // number of handlers that ran on the fallback
@@ -25,12 +25,12 @@ const (
 )
 
 // primaryFailed records an ErrUnavailable and returns its outage.
-func (f *fallbackLocker) primaryFailed() *outage {
+func (f *fallbackLocker) primaryFailed() *fallbackPeriod {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	out := f.current.Load()
 	if out == nil || !out.reporting && time.Since(out.failed) > outageStale {
-		out = new(outage)
+		out = new(fallbackPeriod)
 		f.current.Store(out)
 	}
 	out.failed = time.Now()
@@ -68,7 +68,7 @@ func (f *fallbackLocker) primaryResponded(ctx context.Context) {
 }
 
 // report sends an event. The caller holds f.mu, which is released during the call.
-func (f *fallbackLocker) report(ctx context.Context, out *outage, event lock.Event) {
+func (f *fallbackLocker) report(ctx context.Context, out *fallbackPeriod, event lock.Event) {
 	out.reporting = true
 	f.mu.Unlock()
 	defer func() {

@@ -1,0 +1,74 @@
+package middleware_test
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
+)
+
+// internal/e2e/stalls tests the option with real stores and all features.
+func TestOutageWait(t *testing.T) {
+	const limit = 5 * time.Second
+	for name, fallback := range map[string]bool{"then 503": false, "then the fallback": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				locks, afterLimit := guardtest.NewPrimary(0), http.StatusServiceUnavailable
+				opts := []middleware.Option{middleware.WithOutageWait(limit), middleware.WithObserver(new(guardtest.Events).Observe)}
+				if fallback {
+					opts, afterLimit = append(opts, middleware.WithFallback(memlock.New())), http.StatusOK
+				}
+				g, err := middleware.NewGuard(locks, keyfuncs.Path, opts...)
+				require.NoError(t, err)
+				expect := func(status int, after time.Duration, why string) {
+					t.Helper()
+					w, start := httptest.NewRecorder(), time.Now()
+					g.Serve(w, httptest.NewRequest(http.MethodPost, "/", nil), http.HandlerFunc(guardtest.Nothing))
+					require.Equal(t, status, w.Code, why)
+					require.WithinDuration(t, start.Add(after), time.Now(), 100*time.Millisecond, why)
+				}
+				stall := func() {
+					locks.Fail(lock.ErrUnavailable)
+					time.AfterFunc(2*time.Second, func() { locks.Fail(nil) })
+				}
+
+				stall()
+				expect(http.StatusOK, 2*time.Second, "a short stall")
+				locks.Fail(lock.ErrUnavailable)
+				expect(afterLimit, limit, "the start of a long outage")
+				time.Sleep(time.Second)
+				expect(afterLimit, 0, "an outage that has lasted longer than the limit")
+				time.Sleep(time.Hour)
+				stall()
+				expect(http.StatusOK, 2*time.Second, "a stall after a recovery that no request has seen")
+				locks.Fail(&lock.UnavailableError{Err: lock.ErrUnavailable, After: time.Minute})
+				expect(afterLimit, 0, "an outage that is known to be long")
+			})
+		})
+	}
+}
+
+func TestOutageWaitBoundsTheWaitingRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const bound, extra = 10_000, 3
+		locks := guardtest.NewPrimary(0)
+		g, err := middleware.NewGuard(locks, keyfuncs.Path, middleware.WithOutageWait(10*time.Millisecond))
+		require.NoError(t, err)
+		locks.Fail(lock.ErrUnavailable)
+		r, ended := httptest.NewRequest(http.MethodPost, "/", nil), make(chan bool, bound+extra)
+		for range bound + extra {
+			go func() { ended <- g.Serve(httptest.NewRecorder(), r.WithContext(t.Context()), http.NotFoundHandler()) }()
+		}
+		synctest.Wait()
+		require.Len(t, ended, extra)
+	})
+}
