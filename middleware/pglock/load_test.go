@@ -14,21 +14,29 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/pglock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 // A load runs for loadWarmUp, which fills the queues, and is then measured for loadWindow.
 const loadWarmUp, loadWindow = 2 * time.Second, 3 * time.Second
 
-// BenchmarkOverload sends distinct recorded payments to one pod that is 5 ms away from its
-// database. It measures the capacity with 512 clients, and then offers three times that rate.
+// BenchmarkOverload sends distinct recorded payments to one pod with default options.
+// It measures the capacity with 512 clients, and then offers three times that rate.
 func BenchmarkOverload(b *testing.B) {
+	for _, roundTrip := range []time.Duration{5 * time.Millisecond, 50 * time.Millisecond} {
+		b.Run("roundtrip="+roundTrip.String(), func(b *testing.B) { benchmarkOverload(b, roundTrip) })
+	}
+}
+
+func benchmarkOverload(b *testing.B, roundTrip time.Duration) {
 	url := pgtest.Start(b, "fsync=on").URL("postgres")
 	admin := migrated(b, url)
 	pool, proxy := proxied(b, url)
-	proxy.Delay(2500 * time.Microsecond)
-	store := openStore(b, pool, defaultTimeout)
-	guard := httplock.New(open(b, pool, defaultTimeout), keyfuncs.Header("Idempotency-Key"),
+	proxy.Delay(roundTrip / 2)
+	logged := pglock.WithObserver(lock.LogTo(nil)) // an outage explains a low figure
+	store := openStore(b, pool, defaultTimeout, logged)
+	guard := httplock.New(open(b, pool, defaultTimeout, logged), keyfuncs.Header("Idempotency-Key"),
 		middleware.WithReplay(replay.NewWithStore(store, time.Hour)),
 		middleware.WithObserver(func(context.Context, lock.Event) {}))
 	handler := guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { receipt.Send(w) }))
