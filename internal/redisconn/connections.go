@@ -17,6 +17,8 @@ type Connections struct {
 	open     sync.Map // set of *trackedConn
 	closed   atomic.Int64
 	lastDrop atomic.Pointer[time.Time]
+
+	silentSince atomic.Int64 // start of the latest command that met a silent connection
 }
 
 // ClosedCount returns the number of connections that have been closed so far.
@@ -47,30 +49,28 @@ func (cs *Connections) dropExcept(keep net.Addr) {
 
 func (cs *Connections) add(conn net.Conn) net.Conn {
 	cs.followMaster(conn)
-	tracked := &trackedConn{Conn: conn, owner: cs}
-	cs.open.Store(tracked, nil)
+	tracked := &trackedConn{Conn: conn, owner: cs, socket: hiddenSocket{}}
+	tracked.received.Store(now())
 	if socket, ok := conn.(syscall.Conn); ok {
 		if raw, err := socket.SyscallConn(); err == nil {
-			return trackedSocket{tracked, raw}
+			tracked.socket = raw
 		}
 	}
+	cs.open.Store(tracked, nil)
 	return tracked
 }
 
 type trackedConn struct {
 	net.Conn
-	owner *Connections
-	once  sync.Once
-}
+	owner  *Connections
+	socket syscall.RawConn // polled by go-redis to detect a closed connection
+	once   sync.Once
 
-// A trackedSocket exposes the socket, which go-redis polls to detect a closed connection.
-type trackedSocket struct {
-	*trackedConn
-	raw syscall.RawConn
+	// Times and durations in nanoseconds: see silence.go.
+	sent           atomic.Int64 // first write without a reply, or 0
+	received       atomic.Int64 // latest reply, or else the dial
+	firstRoundTrip atomic.Int64 // 0 before the first reply
 }
-
-// SyscallConn does not allocate, because go-redis calls it before every round trip.
-func (s trackedSocket) SyscallConn() (syscall.RawConn, error) { return s.raw, nil }
 
 func (c *trackedConn) Close() error {
 	c.once.Do(c.untrack)

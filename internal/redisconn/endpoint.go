@@ -32,6 +32,9 @@ type Endpoint struct {
 	newClient func(*redis.Options) *redis.Client
 	app       *redis.Client // source of the hooks; nil for a Cluster node
 	clients   []*redis.Client
+
+	credentials credentials
+	cancel      context.CancelFunc // ends credentials.lifetime
 }
 
 // FromClient returns the Endpoint of a single-server or failover client.
@@ -43,7 +46,11 @@ func FromClient(app *redis.Client, timeout time.Duration) *Endpoint {
 
 // FromOptions returns an Endpoint whose clients are created by newClient.
 func FromOptions(o *redis.Options, timeout time.Duration, newClient func(*redis.Options) *redis.Client) *Endpoint {
-	return &Endpoint{Connections: Connections{sentinel: UsesSentinel(o)}, Options: o, timeout: timeout, newClient: newClient}
+	lifetime, cancel := context.WithCancel(context.Background())
+	return &Endpoint{
+		Connections: Connections{sentinel: UsesSentinel(o)}, Options: o, timeout: timeout, newClient: newClient,
+		credentials: credentials{lifetime: lifetime, timeout: timeout}, cancel: cancel,
+	}
 }
 
 // NewClient returns a client with at most poolSize connections. Each adjust function
@@ -65,7 +72,7 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 	o.DisableIdentity = true
 	o.MaintNotificationsConfig = &maintnotifications.Config{Mode: maintnotifications.ModeDisabled}
 	boundDialer(&o, &e.Connections, e.timeout)
-	boundCredentials(&o, e.timeout)
+	e.credentials.bound(&o)
 	for _, f := range adjust {
 		f(&o)
 	}
@@ -76,6 +83,7 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 
 // Close closes every client that NewClient has returned.
 func (e *Endpoint) Close() (err error) {
+	e.cancel()
 	for _, client := range e.clients {
 		err = errors.Join(err, client.Close())
 	}
@@ -87,10 +95,11 @@ func (e *Endpoint) Close() (err error) {
 // reloads the slot map on a timer, so the caller must refresh the map.
 func NewClusterClient(app *redis.ClusterOptions, timeout time.Duration, onNode func(redis.Options)) *redis.ClusterClient {
 	o := *app
+	logins := &credentials{lifetime: context.Background(), timeout: timeout}
 	o.NewClient = func(nodeOptions *redis.Options) *redis.Client {
 		onNode(*nodeOptions)
 		boundDialer(nodeOptions, new(Connections), timeout)
-		boundCredentials(nodeOptions, timeout)
+		logins.bound(nodeOptions)
 		return app.NewClient(nodeOptions)
 	}
 	o.ReadOnly, o.RouteByLatency, o.RouteRandomly = false, false, false

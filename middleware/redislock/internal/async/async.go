@@ -35,6 +35,17 @@ func Sleep(ctx context.Context, d time.Duration, wake <-chan struct{}) bool {
 	return ctx.Err() == nil
 }
 
+// Poll reports whether done becomes true within about d. It is for rare, short waits
+// that do not justify a signal on a hot path.
+func Poll(ctx context.Context, d time.Duration, done func() bool) bool {
+	for deadline := time.Now().Add(d); !done(); {
+		if time.Now().After(deadline) || !Sleep(ctx, 2*time.Millisecond, nil) {
+			return false
+		}
+	}
+	return true
+}
+
 // A Group is a WaitGroup that refuses new tasks after Close.
 type Group struct {
 	mu     sync.Mutex

@@ -81,6 +81,9 @@ type Inbox struct {
 	cancel  context.CancelFunc
 	running async.Group
 
+	pingNow  chan struct{} // ends the pause between pings
+	received atomic.Int64  // number of messages, including replies to pings
+
 	mu         sync.Mutex
 	recipients map[string]*Recipient // by token
 	status     Status
@@ -95,6 +98,7 @@ func New(hub *Hub, server Server, client *redis.Client) *Inbox {
 	return &Inbox{
 		Channel: hub.Prefix + address, address: address, hub: hub, server: server, client: client,
 		ctx: ctx, cancel: cancel, recipients: make(map[string]*Recipient), changed: make(chan struct{}),
+		pingNow: make(chan struct{}, 1),
 	}
 }
 

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// pingInterval is the idle time after which the connection is tested, because
+	// pingInterval is the time between tests of the connection, because
 	// go-redis does not detect a connection that drops all traffic. It can be long:
 	// waiters also repeat their acquire on a timer.
 	pingInterval = 15 * time.Second
@@ -71,34 +71,39 @@ func (in *Inbox) receive() error {
 	if err := sub.Subscribe(ctx, in.Channel); err != nil {
 		return err
 	}
-	for timeout, subscribed := in.hub.Timeouts.Step, false; ; timeout, subscribed = pingInterval, true {
+	watching, stop := context.WithCancel(in.ctx)
+	defer stop()
+	for timeout := in.hub.Timeouts.Step; ; timeout = 0 { // later reads are ended by watch
 		message, err := sub.ReceiveTimeout(in.ctx, timeout)
-		if subscribed && wire.IsTimeout(err) {
-			message, err = in.ping(sub)
-		}
 		if err != nil {
 			return err
 		}
+		in.received.Add(1)
 		switch m := message.(type) {
 		case *redis.Subscription:
 			if err := in.checkRights(); err != nil {
 				return err
 			}
 			in.setStatus(Up)
+			in.running.Go(func() { in.watch(watching, sub) })
 		case *redis.Message:
 			in.deliver(m.Payload)
 		}
 	}
 }
 
-// ping sends PING and returns the next message, which need not be the PONG.
-func (in *Inbox) ping(sub *redis.PubSub) (any, error) {
-	ctx, cancel := context.WithTimeout(in.ctx, in.hub.Timeouts.Step)
-	defer cancel()
-	if err := sub.Ping(ctx); err != nil {
-		return nil, err
+// CheckConnection makes the inbox test its connection now. It does not block.
+func (in *Inbox) CheckConnection() { async.TrySend(in.pingNow, struct{}{}) }
+
+// watch closes sub if no message follows a PING. The message need not be the PONG.
+func (in *Inbox) watch(ctx context.Context, sub *redis.PubSub) {
+	for async.Sleep(ctx, pingInterval, in.pingNow) {
+		before := in.received.Load()
+		if sub.Ping(ctx) != nil || !async.Poll(ctx, in.hub.Timeouts.Step, func() bool { return in.received.Load() != before }) {
+			_ = sub.Close()
+			return
+		}
 	}
-	return sub.ReceiveTimeout(in.ctx, in.hub.Timeouts.Step)
 }
 
 // checkRights returns an error if scripts may not publish to the inbox. If the check

@@ -25,7 +25,7 @@ const (
 // Under light load, each call makes its own round trip on the caller's goroutine. When the
 // batcher is busy or at its limit, calls queue and a sender goroutine pipelines them. Below
 // the limit, a batch waits neither for a timer nor for the reply to an earlier batch. A
-// silent connection therefore fails its whole batch, but delays no other.
+// silent connection therefore delays its whole batch, but no other.
 //
 // Each call stays a separate command. One script for a whole batch would halve the server's
 // work, but a sharding proxy such as Envoy looks like a single server and routes a script

@@ -34,13 +34,14 @@ type Breaker struct {
 	// OnOutageChange, if set, is called after Outage has changed.
 	OnOutageChange func()
 
-	probe     func() error
-	health    *Health
-	recovered chan<- struct{} // optional; notified when the breaker closes
-	lastReply timestamp       // excludes renewals and clean-up, which use other connections
-	ctx       context.Context // cancelled by Close
-	cancel    context.CancelFunc
-	running   async.Group
+	probe       func() error
+	health      *Health
+	beforeClose func()          // optional; runs before the breaker closes
+	probeNow    chan struct{}   // ends the pause between probes, unless the breaker is open
+	lastReply   timestamp       // excludes renewals and clean-up, which use other connections
+	ctx         context.Context // cancelled by Close
+	cancel      context.CancelFunc
+	running     async.Group
 
 	mu      sync.Mutex
 	reason  error // the failure that opened the breaker
@@ -50,7 +51,7 @@ type Breaker struct {
 // NewBreaker returns a closed Breaker. probe must return an error only if the server
 // is unreachable. It is never called concurrently.
 func NewBreaker(h *Health, probe func() error) *Breaker {
-	b := &Breaker{Open: async.NewFlag(), Outage: async.NewFlag(), probe: probe, health: h}
+	b := &Breaker{Open: async.NewFlag(), Outage: async.NewFlag(), probe: probe, health: h, probeNow: make(chan struct{}, 1)}
 	b.ctx, b.cancel = context.WithCancel(context.Background())
 	b.lastReply.touch()
 	h.onOutage = b.startProbing
@@ -75,6 +76,16 @@ func (b *Breaker) RecordFailure(start time.Time, err error) {
 	b.startProbing()
 }
 
+// serverResponds sends a probe, and reports whether any reply arrives within d.
+func (b *Breaker) serverResponds(d time.Duration) bool {
+	if b.Open.IsSet() {
+		return false
+	}
+	before := b.lastReply.Load()
+	b.startProbing()
+	return async.Poll(b.ctx, d, func() bool { return b.lastReply.Load() != before })
+}
+
 // Err returns the error for a call that the open breaker rejects.
 func (b *Breaker) Err() error {
 	b.mu.Lock()
@@ -96,7 +107,11 @@ func (b *Breaker) silentSince(start time.Time) bool {
 func (b *Breaker) startProbing() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.probing = b.probing || b.running.Go(b.probeLoop)
+	if b.probing {
+		async.TrySend(b.probeNow, struct{}{})
+	} else {
+		b.probing = b.running.Go(b.probeLoop)
+	}
 }
 
 // probeLoop probes often while the breaker is open. It then continues at growing
@@ -108,9 +123,10 @@ func (b *Breaker) probeLoop() {
 		switch err := b.probe(); {
 		case err == nil || !b.silentSince(start):
 			b.setOutage(false)
-			if b.Open.Set(false) {
-				async.TrySend(b.recovered, struct{}{})
+			if b.Open.IsSet() && b.beforeClose != nil {
+				b.beforeClose()
 			}
+			b.Open.Set(false)
 		case b.Open.IsSet():
 			b.setOutage(true)
 		default:
@@ -122,7 +138,7 @@ func (b *Breaker) probeLoop() {
 		case b.stopIfHealthy():
 			return
 		default:
-			pause, wake = min(max(2*pause, minRecoveryPause), maxRecoveryPause), b.Open.Done()
+			pause, wake = min(max(2*pause, minRecoveryPause), maxRecoveryPause), b.probeNow
 		}
 	}
 }
@@ -137,6 +153,6 @@ func (b *Breaker) setOutage(outage bool) {
 func (b *Breaker) stopIfHealthy() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.probing = b.Open.IsSet() || b.health.down.Load()
+	b.probing = b.Open.IsSet() || b.health.down.Load() || len(b.probeNow) > 0
 	return !b.probing
 }

@@ -103,6 +103,17 @@ func (cl *cleaner) send(batch []cleanup) (failed []cleanup) {
 	return failed
 }
 
+// flush sends the pending commands now, and waits briefly for their replies.
+func (cl *cleaner) flush() {
+	async.TrySend(cl.wake, struct{}{})
+	env := cl.server.env
+	async.Poll(env.Lifetime, env.Timeouts.Step/2, func() bool {
+		cl.mu.Lock()
+		defer cl.mu.Unlock()
+		return !cl.running
+	})
+}
+
 // close lets the cleaner start batches for one more Timeouts.Step, unless Redis fails
 // first. Whatever remains in Redis expires by itself.
 func (cl *cleaner) close() {

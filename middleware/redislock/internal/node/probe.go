@@ -64,6 +64,7 @@ func (p *prober) send() error {
 	p.server.exec(p.client, p.server.env.Timeouts.Call, []*Call{c})
 	if c.Outcome.Replied() {
 		p.server.Breaker.RecordReply()
+		p.server.Inbox.CheckConnection() // the failure behind this probe may have hit the subscription too
 	}
 	p.server.Report(context.Background(), c)
 	return c.Err

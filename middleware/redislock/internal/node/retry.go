@@ -25,9 +25,12 @@ func (srv *Server) retryWindow() time.Duration { return srv.env.Timeouts.Step / 
 // TLS, a whole pool can be closed and each connection reveals that only when it is
 // used, so such failures are retried for the whole retryWindow. A definite failure
 // ends the retries when it has been repeated twice.
+//
+// After a timeout, the calls get one more attempt if the server responds on another
+// connection, because then only their own connection was silent.
 func (b *batcher) send(calls []*Call) {
-	start := time.Now()
-	calls, outcome, unreachable := b.attempt(b.server.env.Timeouts.Call, calls)
+	start, limits := time.Now(), b.server.env.Timeouts
+	calls, outcome, unreachable := b.attempt(limits.Call, calls)
 	for attempts, repeats := 1, 0; len(calls) > 0 && repeats < 2; attempts++ {
 		if attempts >= immediateAttempts {
 			time.Sleep(retryPause)
@@ -36,10 +39,13 @@ func (b *batcher) send(calls []*Call) {
 		if elapsed > b.server.retryWindow() || attempts == maxAttempts {
 			break
 		}
-		calls, outcome, unreachable = b.attempt(b.server.env.Timeouts.Call-elapsed, calls)
+		calls, outcome, unreachable = b.attempt(limits.Call-elapsed, calls)
 		if outcome == previous && outcome != wire.Unknown && outcome != wire.Stale {
 			repeats++
 		}
+	}
+	if wait := limits.Step / 5; wire.IsTimeout(unreachable) && time.Since(start)+wait < limits.Call && b.server.Breaker.serverResponds(wait) {
+		calls, _, unreachable = b.attempt(limits.Call-time.Since(start), calls)
 	}
 	if unreachable != nil {
 		b.server.Breaker.RecordFailure(start, unreachable) // before the next batch is taken

@@ -99,7 +99,7 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	srv.restarts.checkedAt.Store(neverChecked)
 	srv.cleaner = cleaner{server: srv, wake: make(chan struct{}, 1)}
 	srv.Breaker = NewBreaker(srv.Health, newProber(srv).probe)
-	srv.Breaker.recovered = srv.cleaner.wake // abandoned tokens block their keys until the cleaner has run
+	srv.Breaker.beforeClose = srv.cleaner.flush // abandoned tokens block their keys until the cleaner has run
 	srv.Inbox = inbox.New(&env.Inboxes, srv, acquireClient)
 	return srv
 }
