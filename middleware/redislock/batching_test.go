@@ -31,6 +31,7 @@ func oneAtATime(t *testing.T, addr string) *redislock.Locker {
 
 // Callers who ask at once share trips.
 func TestManyShareTrips(t *testing.T) {
+	t.Parallel()
 	const callers = 200
 	server := redistest.Start(t)
 	line := redistest.NewProxy(t, server.Addr())

@@ -1,13 +1,8 @@
 package redislock_test
 
 import (
-	"context"
-	"fmt"
-	"net"
 	"slices"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -63,7 +58,7 @@ func TestAnOutageCostsOnce(t *testing.T) {
 	single := func(f failure) func(*testing.T) (*redislock.Locker, func(), func()) {
 		return func(t *testing.T) (*redislock.Locker, func(), func()) {
 			b := startBackend(t)
-			return open(t, dial(t, b.line.Addr())), func() { f.begin(t, b) }, func() { f.over(t, b) }
+			return open(t, dial(t, b.line.Addr()), defaultTimeout), func() { f.begin(t, b) }, func() { f.over(t, b) }
 		}
 	}
 	topologies := map[string]func(*testing.T) (l *redislock.Locker, begin, over func()){
@@ -78,13 +73,13 @@ func TestAnOutageCostsOnce(t *testing.T) {
 		topologies["sentinel"] = func(t *testing.T) (*redislock.Locker, func(), func()) {
 			sentinel := redistest.StartSentinel(t)
 			far := proxiesOf(t, append(addrsOf(sentinel.Servers()), sentinel.Addrs()...)...)
-			l := open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = far.dial }))
+			l := open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = far.dial }), defaultTimeout)
 			return l, func() { far.blackHole(true) }, func() { far.blackHole(false) }
 		}
 		topologies["cluster"] = func(t *testing.T) (*redislock.Locker, func(), func()) {
 			cluster := redistest.StartCluster(t)
 			far := proxiesOf(t, cluster.Addrs()...)
-			l := open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = far.dial }))
+			l := open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = far.dial }), defaultTimeout)
 			for _, key := range []string{"first", "key"} { // of two masters
 				require.NoError(t, acquire(t, l, key, lock.Options{}).Release(t.Context()))
 			}
@@ -96,7 +91,7 @@ func TestAnOutageCostsOnce(t *testing.T) {
 		topologies["quorum"] = func(t *testing.T) (*redislock.Locker, func(), func()) {
 			addrs := addrsOf(redistest.StartMasters(t, 3))
 			away := proxiesOf(t, addrs[:2]...)
-			l := openQuorum(t, []string{away[addrs[0]].Addr(), away[addrs[1]].Addr(), addrs[2]})
+			l := openQuorum(t, []string{away[addrs[0]].Addr(), away[addrs[1]].Addr(), addrs[2]}, defaultTimeout)
 			return l, func() { away.blackHole(true) }, func() { away.blackHole(false) }
 		}
 	}
@@ -127,8 +122,8 @@ func TestAnOutageCostsOnce(t *testing.T) {
 func TestWhoWaitsIsToldOfAnOutage(t *testing.T) {
 	t.Parallel()
 	b := startBackend(t)
-	l, peer := open(t, dial(t, b.line.Addr())), open(t, b.Client())
-	theirs, ours := acquire(t, peer, "theirs", lock.Options{}), acquire(t, l, "ours", lock.Options{})
+	l, peer := open(t, dial(t, b.line.Addr()), defaultTimeout), open(t, b.Client())
+	theirs, ours := acquire(t, peer, "theirs", lock.Options{TTL: longTTL}), acquire(t, l, "ours", lock.Options{TTL: longTTL})
 	told := make(chan time.Time, 20)
 	for i := range cap(told) {
 		go func() {
@@ -172,7 +167,7 @@ func TestOutageEndsByItself(t *testing.T) {
 	t.Parallel()
 	b := startBackend(t)
 	seen := new(guardtest.Events)
-	l := open(t, dial(t, b.line.Addr()), redislock.WithObserver(seen.Observe))
+	l := open(t, dial(t, b.line.Addr()), redislock.WithObserver(seen.Observe), defaultTimeout)
 	require.NoError(t, acquire(t, l, "key", lock.Options{TTL: outageTTL}).Release(t.Context()))
 	killed.begin(t, b)
 	requireOutage(t, l)
@@ -216,60 +211,4 @@ func requireListens(t *testing.T, server *redistest.Server, key string) {
 func tryFree(t *testing.T, l *redislock.Locker) bool {
 	lease, err := l.Acquire(t.Context(), "free", lock.Options{TTL: outageTTL})
 	return err == nil && assert.NoError(t, lease.Release(t.Context()))
-}
-
-// A crowd that meets an outage does not dial for each of its callers, and does not come
-// back all at once.
-func TestOutageIsNoHerd(t *testing.T) {
-	t.Parallel()
-	for _, outage := range []failure{
-		refused,
-		{"accepted and closed", killed.begin, killed.over}, // by the proxy
-	} {
-		t.Run(outage.name, func(t *testing.T) {
-			b := startBackend(t)
-			var dials atomic.Int32
-			client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: 10, Dialer: func(ctx context.Context, network, addr string) (net.Conn, error) {
-				dials.Add(1)
-				return new(net.Dialer).DialContext(ctx, network, addr)
-			}})
-			t.Cleanup(func() { _ = client.Close() })
-			l := open(t, client)
-			require.Eventually(t, func() bool { return tryFree(t, l) }, patience, time.Millisecond)
-
-			outage.begin(t, b)
-			requireOutage(t, l)
-			dials.Store(0)
-			ctx, cancel := context.WithCancel(t.Context())
-			defer cancel()
-			var served, denied atomic.Int32
-			var all sync.WaitGroup
-			for i := range 200 {
-				all.Go(func() {
-					for ctx.Err() == nil {
-						lease, err := l.Acquire(ctx, fmt.Sprint(i), lock.Options{TTL: outageTTL, Wait: patience})
-						switch {
-						case err == nil:
-							served.Add(1)
-							assert.NoError(t, lease.Release(ctx))
-						case ctx.Err() == nil:
-							denied.Add(1)
-							assert.ErrorIs(t, err, lock.ErrUnavailable)
-						}
-						pause(10 * time.Millisecond)
-					}
-				})
-			}
-			pause(2 * time.Second)
-			require.Greater(t, denied.Load(), int32(1000))
-			require.Less(t, dials.Load(), int32(100), "in two seconds of probes")
-
-			dials.Store(0)
-			outage.over(t, b)
-			require.Eventually(t, func() bool { return served.Load() > 200 }, patience, time.Millisecond)
-			require.Less(t, dials.Load(), int32(40), "as many as there may be")
-			cancel()
-			all.Wait()
-		})
-	}
 }

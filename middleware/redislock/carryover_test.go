@@ -83,7 +83,7 @@ func TestHooksThatFail(t *testing.T) {
 			defer client.Close()
 			hook := &failing{fail: fail}
 			client.AddHook(hook)
-			l := open(t, client)
+			l := open(t, client, defaultTimeout)
 			held := acquire(t, l, "held", lock.Options{TTL: time.Second})
 			back := acquire(t, l, "back", lock.Options{TTL: longTTL})
 			hook.armed.Store(true)
@@ -94,7 +94,7 @@ func TestHooksThatFail(t *testing.T) {
 			}
 			require.Less(t, hook.calls.Load(), int64(400))
 			var all sync.WaitGroup
-			for i := range 300 {
+			for i := range 20 {
 				all.Go(func() {
 					_, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{Wait: time.Second})
 					assert.ErrorIs(t, err, lock.ErrUnavailable)

@@ -24,7 +24,7 @@ import (
 func clusterPods(t *testing.T, cluster *redistest.Cluster, n int) []*redislock.Locker {
 	pods := make([]*redislock.Locker, n)
 	for i := range pods {
-		pods[i] = open(t, cluster.Client())
+		pods[i] = open(t, cluster.Client(), defaultTimeout)
 	}
 	return pods
 }
@@ -77,7 +77,7 @@ func TestClusterFailoverSeenByWhoOnlyAsks(t *testing.T) {
 	const ttl = 2 * time.Second
 	cluster := redistest.StartCluster(t)
 	seen := new(guardtest.Events)
-	l := open(t, cluster.Client(), redislock.WithObserver(seen.Observe))
+	l := open(t, cluster.Client(), redislock.WithObserver(seen.Observe), defaultTimeout)
 	old := cluster.Masters()[0]
 	key := cluster.Key(old, "k")
 	require.NoError(t, acquire(t, l, key, lock.Options{TTL: ttl}).Release(t.Context()))
@@ -215,8 +215,8 @@ func TestClusterSilentMaster(t *testing.T) {
 	l := open(t, cluster.Client(func(o *redis.ClusterOptions) {
 		o.Dialer = lines.dial
 		o.PoolSize = 4
-	}), redislock.WithObserver(seen.Observe))
-	peer := open(t, cluster.Client())
+	}), redislock.WithObserver(seen.Observe), defaultTimeout)
+	peer := open(t, cluster.Client(), defaultTimeout)
 	silent, well := cluster.Masters()[0], cluster.Masters()[1]
 	theirs := acquire(t, peer, cluster.Key(silent, "theirs"), lock.Options{TTL: ttl})
 	held := acquire(t, l, cluster.Key(well, "held"), lock.Options{TTL: time.Second})
@@ -269,8 +269,8 @@ func TestClusterSilentNeighbours(t *testing.T) {
 	t.Parallel()
 	cluster := redistest.StartCluster(t)
 	lines := proxiesOf(t, cluster.Addrs()...)
-	l := open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = lines.dial }))
-	peer := open(t, cluster.Client())
+	l := open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = lines.dial }), defaultTimeout)
+	peer := open(t, cluster.Client(), defaultTimeout)
 	well := cluster.Masters()[0]
 	key := cluster.Key(well, "k")
 	theirs := acquire(t, peer, key, lock.Options{TTL: longTTL})
@@ -291,7 +291,7 @@ func TestSingleClientOfACluster(t *testing.T) {
 	t.Parallel()
 	cluster := redistest.StartCluster(t)
 	here, there := cluster.Masters()[0], cluster.Masters()[1]
-	l := open(t, dial(t, here.Addr()))
+	l := open(t, dial(t, here.Addr()), defaultTimeout)
 	require.NoError(t, acquire(t, l, cluster.Key(here, "k"), lock.Options{}).Release(t.Context()))
 	start := time.Now()
 	_, err := l.Acquire(t.Context(), cluster.Key(there, "k"), lock.Options{Wait: patience})

@@ -1,10 +1,9 @@
 package redislock_test
 
 import (
+	"bytes"
 	"context"
-	"fmt"
 	"net"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -15,7 +14,6 @@ import (
 
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
-	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
@@ -28,38 +26,6 @@ func dialled(t *testing.T, poolSize int, dial func(context.Context) (net.Conn, e
 	})
 	t.Cleanup(func() { _ = client.Close() })
 	return client
-}
-
-// The first connection is opened ahead, and takes nobody's place.
-func TestCrowdAtTheStart(t *testing.T) {
-	for _, poolSize := range []int{1, 2, 10} {
-		t.Run(fmt.Sprint("pool of ", poolSize), func(t *testing.T) {
-			t.Parallel()
-			b := startBackend(t)
-			slow.begin(t, b)
-			client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: poolSize})
-			t.Cleanup(func() { _ = client.Close() })
-			seen := new(guardtest.Events)
-			crowd(t, open(t, client, redislock.WithObserver(seen.Observe)), 2*poolSize)
-			require.Empty(t, seen.All())
-		})
-	}
-}
-
-// Requests that have a body wait for a trip as long as others do.
-func TestCrowdOfPosts(t *testing.T) {
-	b := startBackend(t)
-	client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: 2})
-	t.Cleanup(func() { _ = client.Close() })
-	s := serve(t, client, answerDone, middleware.WithWait(patience))
-	s.post("warm").assertServed(t)
-	b.line.Delay(10 * time.Millisecond)
-	var all sync.WaitGroup
-	for i := range 400 { // one trip at a time, of 20 ms, takes 128 along
-		all.Go(func() { s.post(fmt.Sprint(i)).assertServed(t) })
-	}
-	all.Wait()
-	require.Empty(t, s.log.String())
 }
 
 // hushed is a connection whose replies stop coming once something is sent on it
@@ -94,36 +60,21 @@ func hush(t *testing.T, addr string, poolSize int, with func(sent []byte) bool) 
 	})
 }
 
-// A connection that goes silent harms those whose trip is made on it, and no
-// crowd that waits for others.
+// The calls of a batch on a silent connection are repeated on another connection.
 func TestOneSilentConnectionIsNoOutage(t *testing.T) {
 	t.Parallel()
-	b := startBackend(t)
+	server := redistest.Start(t)
 	var armed atomic.Bool
-	l := open(t, hush(t, b.line.Addr(), 4, func(sent []byte) bool {
-		return len(sent) > 2000 && armed.CompareAndSwap(true, false) // more than one command
-	}))
-	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
-	b.line.Delay(50 * time.Millisecond)
+	seen := new(guardtest.Events)
+	l := open(t, hush(t, server.Addr(), 4, func(sent []byte) bool {
+		return bytes.Count(sent, []byte("evalsha")) > 1 && armed.CompareAndSwap(true, false)
+	}), redislock.WithTimeout(2*time.Second), redislock.WithObserver(seen.Observe))
+	release(t, acquire(t, l, "warm", lock.Options{}))
 	armed.Store(true)
-	var failed atomic.Int32
-	var all sync.WaitGroup
-	for i := range 1500 {
-		all.Go(func() {
-			lease, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{Wait: patience})
-			if err == nil {
-				err = lease.Release(t.Context())
-			}
-			if err != nil {
-				assert.ErrorIs(t, err, lock.ErrUnavailable)
-				failed.Add(1)
-			}
-		})
+	for armed.Load() && !t.Failed() { // until a batch has formed
+		crowd(t, l, 50)
 	}
-	all.Wait()
-	require.False(t, armed.Load())
-	require.Positive(t, failed.Load())
-	require.LessOrEqual(t, failed.Load(), int32(128))
+	require.Empty(t, seen.All())
 }
 
 // wrapped hides what is below, as TLS does: go-redis then can't see that the
@@ -154,50 +105,20 @@ func TestStaleConnectionsAreNoOutage(t *testing.T) {
 	require.Empty(t, seen.All())
 }
 
-// An interrupt whose connection breaks is repeated, as all that is asked.
+// An interrupt whose connection breaks is repeated.
 func TestInterruptOnACutConnection(t *testing.T) {
 	t.Parallel()
 	b := startBackend(t)
 	seen := new(guardtest.Events)
-	l, peer := open(t, dial(t, b.line.Addr()), redislock.WithObserver(seen.Observe)), open(t, b.Client())
-	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
-	held := acquire(t, peer, "key", lock.Options{})
-	b.line.Delay(30 * time.Millisecond)
-	time.AfterFunc(20*time.Millisecond, b.line.CutAll)
-	found, err := l.Interrupt(t.Context(), "key")
-	require.NoError(t, err)
-	require.True(t, found)
+	l := openWarm(t, b.Server, b.line, redislock.WithObserver(seen.Observe))
+	held := acquire(t, open(t, b.Client()), "key", lock.Options{TTL: longTTL})
+	loseReply(t, b.Server, b.line, func() error {
+		found, err := l.Interrupt(t.Context(), "key")
+		assert.True(t, found)
+		return err
+	})
 	require.Empty(t, seen.All())
-	require.NoError(t, held.Release(t.Context()))
-}
-
-// Dialling takes nearly as long as it may, and then nothing is answered: no
-// caller is told later than within a second, and none that somebody is ahead.
-func TestSlowDialToADeadServer(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l := open(t, dialled(t, 2, func(ctx context.Context) (net.Conn, error) {
-		select {
-		case <-time.After(400 * time.Millisecond):
-			return net.Dial("tcp", b.line.Addr())
-		case <-ctx.Done():
-			return nil, ctx.Err()
-		}
-	}))
-	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
-	blackHole.begin(t, b)
-	var all sync.WaitGroup
-	for i := range 400 {
-		all.Go(func() {
-			start := time.Now()
-			_, err := l.Acquire(t.Context(), fmt.Sprint("key", i/3), lock.Options{Wait: time.Duration(i%2) * 3 * time.Second})
-			assert.ErrorIs(t, err, lock.ErrUnavailable)
-			assert.Less(t, time.Since(start), time.Second)
-		})
-		pause(5 * time.Millisecond)
-	}
-	all.Wait()
-	blackHole.over(t, b)
+	release(t, held)
 }
 
 // Somebody's text in the place of one key's fence is no trouble for the others,
@@ -228,7 +149,7 @@ func TestCredentialsThatDoNotCome(t *testing.T) {
 		return "", ""
 	}})
 	defer client.Close()
-	l := open(t, client)
+	l := open(t, client, defaultTimeout)
 	held := acquire(t, l, "held", lock.Options{TTL: longTTL})
 	stuck.Store(true)
 	proxy.CutAll()

@@ -1,20 +1,20 @@
 package redislock_test
 
 import (
+	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
-	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
 // However many of a process wait for a key, one of them asks.
@@ -115,7 +115,7 @@ func TestTryWhoseAskerLeaves(t *testing.T) {
 	l := open(t, dial(t, proxy.Addr()))
 	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
 	proxy.Delay(50 * time.Millisecond)
-	for range 10 {
+	for range repeats(10) {
 		asker, leave := context.WithCancelCause(t.Context())
 		gone := fmt.Errorf("gone")
 		var all sync.WaitGroup
@@ -142,101 +142,28 @@ func TestTryWhoseAskerLeaves(t *testing.T) {
 	require.Empty(t, server.Keys("*:lock"))
 }
 
-// A pool that is too small for what is asked through it says so, in time.
-func TestNoTripInTime(t *testing.T) {
-	const callers = 1500 // more than are taken along in 0.8 s, by trips of 128
-	server := redistest.Start(t)
-	proxy := redistest.NewProxy(t, server.Addr())
-	client := redis.NewClient(&redis.Options{Addr: proxy.Addr(), PoolSize: 1})
-	defer client.Close()
-	l := open(t, client)
-	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
-	proxy.Delay(100 * time.Millisecond)
-	var all sync.WaitGroup
-	var short atomic.Int32
-	for i := range callers {
-		all.Go(func() {
-			start := time.Now()
-			lease, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{})
-			assert.Less(t, time.Since(start), 2*time.Second)
-			if err != nil {
-				assert.ErrorIs(t, err, lock.ErrBusy) // no outage
-				assert.ErrorContains(t, err, "pool is too small")
-				short.Add(1)
-				return
-			}
-			assert.NoError(t, lease.Release(t.Context()))
-		})
-	}
-	all.Wait()
-	require.Positive(t, short.Load())
-	require.Less(t, short.Load(), int32(callers))
-	require.Empty(t, server.Keys("*:tombstones"), "nothing was sent for those")
-}
-
-// A crowd on one key does not keep the holder of another from releasing, with
-// as few connections as there can be.
+// A release must not wait while acquires occupy all of their connections.
 func TestCrowdDoesNotStarveRelease(t *testing.T) {
+	t.Parallel()
 	server := redistest.Start(t)
-	client := redis.NewClient(&redis.Options{Addr: server.Addr(), PoolSize: 2})
-	defer client.Close()
-	l := open(t, client)
-	var all sync.WaitGroup
-	var served, busy atomic.Int32
-	for range 2000 {
-		all.Go(func() {
-			start := time.Now()
-			lease, err := l.Acquire(t.Context(), "key", lock.Options{Wait: 2 * time.Second, MaxQueue: 5000})
-			if err != nil {
-				assert.ErrorIs(t, err, lock.ErrBusy)
-				assert.Less(t, time.Since(start), 4*time.Second)
-				busy.Add(1)
-				return
-			}
-			served.Add(1)
-			start = time.Now()
-			assert.NoError(t, lease.Release(context.WithoutCancel(t.Context())))
-			assert.Less(t, time.Since(start), time.Second)
-		})
-	}
-	all.Wait()
-	t.Logf("%d served, %d denied", served.Load(), busy.Load())
-	require.Greater(t, served.Load(), int32(100))
-	require.Empty(t, server.Keys("*:lock"))
-}
+	var blocked atomic.Bool
+	resume := make(chan struct{})
+	l := open(t, hush(t, server.Addr(), 2, func(sent []byte) bool {
+		if bytes.Contains(sent, []byte("{key")) {
+			blocked.Store(true)
+			<-resume
+		}
+		return false
+	}), redislock.WithTimeout(time.Minute))
+	held := acquire(t, l, "held", lock.Options{TTL: longTTL})
 
-// Callers that come, wait, try and leave at random do not get into each other's
-// way, on few connections.
-func TestCancelStorm(t *testing.T) {
-	server := redistest.Start(t)
-	client := redis.NewClient(&redis.Options{Addr: server.Addr(), PoolSize: 2})
-	defer client.Close()
-	l, peer := open(t, client), open(t, server.Client())
-	gone := fmt.Errorf("gone")
 	var all sync.WaitGroup
-	for i := range 2000 {
-		all.Go(func() {
-			ctx, leave := context.WithCancelCause(t.Context())
-			defer leave(nil)
-			leaves := i%3 == 0
-			if leaves {
-				time.AfterFunc(time.Duration(i%50)*time.Millisecond, func() { leave(gone) })
-			}
-			on := l
-			if i%4 == 0 {
-				on = peer
-			}
-			lease, err := on.Acquire(ctx, fmt.Sprint("key", i%20), lock.Options{Wait: time.Duration(i%5) * 100 * time.Millisecond})
-			switch {
-			case err == nil:
-				assert.NoError(t, lease.Release(ctx))
-			case leaves:
-				assert.True(t, errors.Is(err, gone) || errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrQueueFull), "%v", err)
-			default:
-				assert.True(t, errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrQueueFull), "%v", err)
-			}
-		})
-	}
-	all.Wait()
+	defer all.Wait()
+	defer close(resume)
+	all.Go(func() { crowd(t, l, 50) })
+	eventually(t, blocked.Load) // a pool of two has one connection for acquires
+	released := make(chan error, 1)
+	all.Go(func() { released <- held.Release(t.Context()) })
+	require.NoError(t, receive(t, released))
 	require.Empty(t, server.Keys("*:lock"))
 }

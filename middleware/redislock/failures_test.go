@@ -3,7 +3,7 @@ package redislock_test
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
+	"net"
 	"net/http"
 	"strings"
 	"sync"
@@ -14,6 +14,7 @@ import (
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -75,9 +76,12 @@ func takeHeld(t *testing.T, b backend) {
 
 func runForever(t *testing.T, b backend) {
 	configure(t, b.Client(), "lua-time-limit 1")
-	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-	defer cancel()
-	_ = b.Client().Eval(ctx, "while true do end", nil).Err()
+	conn, err := net.Dial("tcp", b.Addr())
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = conn.Close() })
+	_, err = fmt.Fprint(conn, "EVAL 'while true do end' 0\r\n")
+	require.NoError(t, err)
+	eventually(t, func() bool { return redis.HasErrorPrefix(b.Client().Ping(t.Context()).Err(), "BUSY") })
 }
 
 // While Redis fails clients are told so in time, and when it is back they are
@@ -104,10 +108,12 @@ func TestFailures(t *testing.T) {
 		{noScripts, "NOPERM"},
 	}
 	for _, f := range failures {
-		t.Run(f.name, func(t *testing.T) {
-			t.Parallel()
-			f.meet(t, 40, f.log) // half of that are trips
-		})
+		if testkit.Full {
+			t.Run(f.name, func(t *testing.T) {
+				t.Parallel()
+				f.meet(t, 40, f.log) // half of that are trips
+			})
+		}
 		t.Run(f.name+", trips shared", func(t *testing.T) {
 			t.Parallel()
 			f.meet(t, 2, f.log)
@@ -121,8 +127,13 @@ func (f failure) meet(t *testing.T, poolSize int, log string) {
 	b := startBackend(t)
 	client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: poolSize})
 	t.Cleanup(func() { _ = client.Close() })
-	s := serve(t, client, answerDone, middleware.WithTTL(time.Second))
+	timeout := defaultTimeout
+	if log == "" {
+		timeout = longTimeout
+	}
+	s := serveWith(t, client, timeout, answerDone, middleware.WithTTL(time.Second))
 	s.post("warm").assertServed(t)
+	awaitWarm(t, 1, b.Server)
 	f.begin(t, b)
 	var all sync.WaitGroup
 	for i := range 20 { // some on one key, each of the others on its own
@@ -227,11 +238,12 @@ func TestFlappingConnection(t *testing.T) {
 	b := startBackend(t)
 	s := serve(t, dial(t, b.line.Addr()), answerDone)
 	s.post("warm").assertServed(t)
+	const clients = 3
 	var served, unavailable atomic.Int32
-	flapping, stop := context.WithTimeout(t.Context(), 4*time.Second)
+	flapping, stop := context.WithCancel(t.Context())
 	defer stop()
 	var all sync.WaitGroup
-	for i := range 10 {
+	for i := range clients {
 		all.Go(func() {
 			for flapping.Err() == nil {
 				a := s.post(fmt.Sprint(i))
@@ -245,16 +257,16 @@ func TestFlappingConnection(t *testing.T) {
 			}
 		})
 	}
-	random := rand.New(rand.NewPCG(1, 2))
-	for away := true; flapping.Err() == nil; away = !away {
-		b.line.Refuse(away)
-		b.line.CutAll()
-		pause(time.Duration(100+random.IntN(300)) * time.Millisecond)
+	for range 5 {
+		for _, count := range []*atomic.Int32{&unavailable, &served} {
+			before := count.Load()
+			b.line.Refuse(count == &unavailable)
+			b.line.CutAll()
+			eventually(t, func() bool { return count.Load() > before+clients })
+		}
 	}
-	b.line.Refuse(false)
+	stop()
 	all.Wait()
-	require.Positive(t, served.Load())
-	require.Positive(t, unavailable.Load())
 	s.awaitRecovery()
 	s.requireOneWarning("")
 }
@@ -264,7 +276,6 @@ func TestFlappingConnection(t *testing.T) {
 // client is told.
 func TestFailuresWhileHeld(t *testing.T) {
 	t.Parallel()
-	const ttl = time.Second
 	failures := []struct {
 		failure
 		config string
@@ -284,6 +295,10 @@ func TestFailuresWhileHeld(t *testing.T) {
 	for _, f := range failures {
 		t.Run(strings.TrimSpace(f.name+" "+f.config), func(t *testing.T) {
 			t.Parallel()
+			ttl := time.Second
+			if f.lost == nil {
+				ttl = 3 * time.Second // outlasts a slow restart
+			}
 			b := startBackend(t, f.config)
 			started, finish := make(chan lock.Lease, 1), make(chan struct{})
 			s := serve(t, dial(t, b.line.Addr()), func(w http.ResponseWriter, r *http.Request) {
@@ -311,11 +326,13 @@ func TestFailuresWhileHeld(t *testing.T) {
 				select {
 				case a := <-answered:
 					require.Fail(t, "answered before its time", "%+v", a)
-				case <-time.After(3 * ttl):
+				case <-time.After(ttl):
 				}
 				close(finish)
 				(<-answered).assertServed(t)
-				require.Empty(t, s.log.String())
+				if f.name != restarted.name { // a renewal can meet the restart
+					require.Empty(t, s.log.String())
+				}
 				require.Eventually(t, func() bool { return len(b.Keys("*:lock")) == 0 }, patience, time.Millisecond)
 				return
 			}

@@ -35,7 +35,7 @@ func TestFencesRise(t *testing.T) {
 		}},
 	}
 	var last uint64
-	for range 3 {
+	for range repeats(3) {
 		for _, e := range ends {
 			// If a background command failed during the restart, the Locker
 			// reports an outage until its next probe succeeds.

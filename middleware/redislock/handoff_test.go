@@ -184,12 +184,14 @@ func TestOrderOfArrivalAcrossProcesses(t *testing.T) {
 	var all sync.WaitGroup
 	// Redis computes an arrival time from the age that a command reports, so the
 	// order is only defined for arrivals further apart than a command's latency.
-	const apart = 150 * time.Millisecond
+	const apart = time.Minute
+	start := time.Now().Add(-time.Duration(n) * apart)
+	callers := map[*redislock.Locker]int{lockers[0]: 1}
 	for i := range n {
 		l := lockers[(i*i+i/7)%len(lockers)]
-		pause(apart)
+		since := start.Add(time.Duration(i) * apart)
 		all.Go(func() {
-			lease, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL, Wait: time.Minute, MaxQueue: n})
+			lease, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL, Wait: time.Minute, MaxQueue: n, Since: since})
 			if !assert.NoError(t, err) {
 				return
 			}
@@ -198,8 +200,11 @@ func TestOrderOfArrivalAcrossProcesses(t *testing.T) {
 			mu.Unlock()
 			assert.NoError(t, lease.Release(t.Context()))
 		})
+		if callers[l]++; callers[l] == 1 {
+			awaitQueue(t, server, len(callers)-1)
+		}
+		awaitAhead(t, l, callers[l])
 	}
-	pause(apart)
 	require.NoError(t, first.Release(t.Context()))
 	all.Wait()
 	for i := range served {
@@ -214,7 +219,7 @@ func TestTryNeitherOvertakesNorQueues(t *testing.T) {
 	server := redistest.Start(t)
 	a, b, c := open(t, server.Client()), open(t, server.Client()), open(t, server.Client())
 	lease := acquire(t, a, "key", lock.Options{TTL: longTTL})
-	for range 20 {
+	for range repeats(20) {
 		turn := enqueue(t.Context(), t, server, b, 0, lock.Options{TTL: longTTL})
 		_, err := c.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
 		require.ErrorIs(t, err, lock.ErrBusy)
@@ -327,7 +332,7 @@ func TestLeaversLeaveNoGhosts(t *testing.T) {
 	a, b, c := open(t, server.Client()), open(t, server.Client()), open(t, server.Client())
 	lease := acquire(t, a, "key", lock.Options{TTL: longTTL})
 	gone := errors.New("gone")
-	for range 20 {
+	for range repeats(20) {
 		ctx, leave := context.WithCancelCause(t.Context())
 		leaver := enqueue(ctx, t, server, b, 0, lock.Options{TTL: longTTL})
 		stayer := enqueue(t.Context(), t, server, c, 1, lock.Options{TTL: longTTL})

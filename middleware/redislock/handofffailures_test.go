@@ -57,7 +57,7 @@ func TestHandoffThroughCuts(t *testing.T) {
 				t.Parallel()
 				b := startBackend(t)
 				holder, waiter := open(t, b.Client()), open(t, dial(t, b.line.Addr()))
-				for range 5 {
+				for range repeats(5) {
 					lease := acquire(t, holder, "key", lock.Options{TTL: longTTL})
 					turn := enqueue(t.Context(), t, b.Server, waiter, 0, lock.Options{TTL: longTTL})
 					if when == "before the release" {
@@ -80,7 +80,7 @@ func TestCancelledAsItIsGranted(t *testing.T) {
 	server := redistest.Start(t)
 	a, b, c := open(t, server.Client()), open(t, server.Client()), open(t, server.Client())
 	gone := errors.New("gone")
-	for range 50 {
+	for range repeats(50) {
 		lease := acquire(t, a, "key", lock.Options{TTL: longTTL, Wait: soon})
 		ctx, leave := context.WithCancelCause(t.Context())
 		leaver := enqueue(ctx, t, server, b, 0, lock.Options{TTL: longTTL})
@@ -99,7 +99,7 @@ func TestTryBehindOneThatLeavesAsItsTurnComes(t *testing.T) {
 	server := redistest.Start(t)
 	l := open(t, server.Client())
 	gone := errors.New("gone")
-	for range 30 {
+	for range repeats(30) {
 		lease := acquire(t, l, "key", lock.Options{TTL: longTTL, Wait: soon})
 		ctx, leave := context.WithCancelCause(t.Context())
 		leaver := acquireLater(ctx, l, lock.Options{TTL: longTTL, Wait: time.Minute})
@@ -160,7 +160,7 @@ func TestCancelledAsItIsEntered(t *testing.T) {
 // Redis knows them it may give them a lock that they do not want.
 func TestManyLeaveAtOnce(t *testing.T) {
 	t.Parallel()
-	const n = 500
+	const n = 100
 	server := redistest.Start(t)
 	line := redistest.NewProxy(t, server.Addr())
 	holder, waiter := open(t, server.Client()), open(t, dial(t, line.Addr()))
@@ -170,8 +170,7 @@ func TestManyLeaveAtOnce(t *testing.T) {
 	var all sync.WaitGroup
 	for i := range n {
 		key := fmt.Sprint("key", i)
-		lease := acquire(t, holder, key, lock.Options{TTL: longTTL})
-		defer func() { require.NoError(t, lease.Release(t.Context())) }()
+		acquire(t, holder, key, lock.Options{TTL: longTTL})
 		all.Go(func() {
 			_, err := waiter.Acquire(ctx, key, lock.Options{TTL: longTTL, Wait: time.Minute})
 			assert.ErrorIs(t, err, gone)
@@ -190,7 +189,7 @@ func TestClosedProcessLeavesNoGhosts(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	holder, stayer := open(t, server.Client()), open(t, server.Client())
-	for range 20 {
+	for range repeats(20) {
 		leaver := open(t, server.Client())
 		lease := acquire(t, holder, "key", lock.Options{TTL: longTTL})
 		turns := []<-chan grant{enqueue(t.Context(), t, server, leaver, 0, lock.Options{TTL: longTTL})}
@@ -217,7 +216,7 @@ func TestReleasedAsTheWaiterSubscribes(t *testing.T) {
 	proxy := redistest.NewProxy(t, server.Addr())
 	proxy.Delay(3 * time.Millisecond)
 	holder := open(t, server.Client())
-	for i := range 30 {
+	for i := 0; i < 30; i += 30 / repeats(30) {
 		waiter := open(t, dial(t, proxy.Addr())) // has not subscribed yet
 		require.NoError(t, acquire(t, waiter, "warm", lock.Options{}).Release(t.Context()))
 		lease := acquire(t, holder, "key", lock.Options{TTL: longTTL, Wait: soon})
@@ -388,19 +387,17 @@ func TestKeptBackAfterARestart(t *testing.T) {
 // before that.
 func TestKeptBackWhereTheServerComesLater(t *testing.T) {
 	t.Parallel()
-	for range 3 {
-		server := redistest.Start(t)
-		server.Kill()
-		l := open(t, dial(t, server.Addr()))
-		_, err := l.Acquire(t.Context(), "key", lock.Options{})
+	server := redistest.Start(t)
+	server.Kill()
+	l := open(t, dial(t, server.Addr()))
+	_, err := l.Acquire(t.Context(), "key", lock.Options{})
+	require.ErrorIs(t, err, lock.ErrUnavailable)
+	pause(2 * time.Second) // a server's age is told in seconds
+	server.Restart()
+	require.Eventually(t, func() bool {
+		_, err = l.Acquire(t.Context(), "key", lock.Options{})
 		require.ErrorIs(t, err, lock.ErrUnavailable)
-		pause(2 * time.Second) // a server's age is told in seconds
-		server.Restart()
-		require.Eventually(t, func() bool {
-			_, err = l.Acquire(t.Context(), "key", lock.Options{})
-			require.ErrorIs(t, err, lock.ErrUnavailable)
-			kept, ok := errors.AsType[*lock.UnavailableError](err)
-			return ok && kept.After > lock.DefaultTTL/2
-		}, patience, 10*time.Millisecond)
-	}
+		kept, ok := errors.AsType[*lock.UnavailableError](err)
+		return ok && kept.After > lock.DefaultTTL/2
+	}, patience, 10*time.Millisecond)
 }

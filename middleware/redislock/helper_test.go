@@ -19,6 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -37,9 +38,15 @@ type service struct {
 
 func serve(t testing.TB, client *redis.Client, handler http.HandlerFunc, opts ...middleware.Option) *service {
 	t.Helper()
+	return serveWith(t, client, longTimeout, handler, opts...)
+}
+
+// serveWith is serve with an option for the Locker.
+func serveWith(t testing.TB, client *redis.Client, option redislock.Option, handler http.HandlerFunc, opts ...middleware.Option) *service {
+	t.Helper()
 	s := &service{t: t, log: new(lines)}
 	observer := lock.LogTo(slog.New(slog.NewTextHandler(s.log, nil)))
-	s.locks = open(t, client, redislock.WithObserver(observer))
+	s.locks = open(t, client, option, redislock.WithObserver(observer))
 	guard := httplock.New(s.locks, keyfuncs.Path, append([]middleware.Option{middleware.WithObserver(observer)}, opts...)...)
 	server := httptest.NewServer(guard(handler))
 	t.Cleanup(server.Close)
@@ -213,4 +220,50 @@ func awaitWarm(t *testing.T, lockers int64, servers ...*redistest.Server) {
 			return warm
 		})
 	}
+}
+
+// beforeCommand is a hook that runs before each command is sent.
+type beforeCommand func(redis.Cmder)
+
+func (f beforeCommand) DialHook(next redis.DialHook) redis.DialHook { return next }
+
+func (f beforeCommand) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
+	return func(ctx context.Context, cmd redis.Cmder) error {
+		f(cmd)
+		return next(ctx, cmd)
+	}
+}
+
+func (f beforeCommand) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
+	return func(ctx context.Context, cmds []redis.Cmder) error {
+		for _, cmd := range cmds {
+			f(cmd)
+		}
+		return next(ctx, cmds)
+	}
+}
+
+// atOnce is the number of goroutines that each uses.
+const atOnce = 64
+
+// each calls do for 0 to n-1, atOnce at a time, until the test has failed.
+func each(t *testing.T, n int, do func(i int)) {
+	var all sync.WaitGroup
+	for first := range min(n, atOnce) {
+		all.Go(func() {
+			for i := first; i < n && !t.Failed(); i += atOnce {
+				do(i)
+			}
+		})
+	}
+	all.Wait()
+}
+
+// repeats returns how often a test repeats a race: n times in the full tier, and a
+// fifth of that in the default tier.
+func repeats(n int) int {
+	if testkit.Full {
+		return n
+	}
+	return (n + 4) / 5
 }

@@ -31,7 +31,7 @@ func TestHostileMinute(t *testing.T) {
 	var all sync.WaitGroup
 	for range 3 {
 		line := redistest.NewProxy(t, server.Addr())
-		l := open(t, dial(t, line.Addr()))
+		l := open(t, dial(t, line.Addr()), defaultTimeout)
 		line.Delay(30 * time.Millisecond)
 		line.Late("inbox:", 200*time.Millisecond)
 		all.Go(func() {

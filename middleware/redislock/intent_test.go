@@ -21,11 +21,11 @@ import (
 // waits for another process's.
 func TestWorkCostsNoCommand(t *testing.T) {
 	t.Parallel()
-	const rounds = 20
+	rounds := repeats(20)
 	count := func(work func() string) (sent, inScripts int) {
 		server := redistest.Start(t)
 		here, there := open(t, server.Client()), open(t, server.Client())
-		o := func() lock.Options { return lock.Options{Wait: time.Minute, Work: work()} }
+		o := func() lock.Options { return lock.Options{TTL: longTTL, Wait: time.Minute, Work: work()} }
 		round := func(l, other *redislock.Locker) {
 			release(t, acquire(t, l, "key", o()))
 			lease := acquire(t, l, "key", o())

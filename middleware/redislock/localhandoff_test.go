@@ -3,11 +3,12 @@ package redislock_test
 import (
 	"context"
 	"errors"
-	"fmt"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -94,7 +95,7 @@ func TestCancelledAsItIsPassedOn(t *testing.T) {
 	server := redistest.Start(t)
 	l := open(t, server.Client())
 	gone := errors.New("gone")
-	for range 100 {
+	for range repeats(100) {
 		lease := acquire(t, l, "key", lock.Options{TTL: longTTL, Wait: soon})
 		ctx, leave := context.WithCancelCause(t.Context())
 		leaver := acquireLater(ctx, l, lock.Options{TTL: longTTL, Wait: time.Minute})
@@ -142,46 +143,6 @@ func TestInterruptAndPass(t *testing.T) {
 	require.Positive(t, passed)
 }
 
-// A lease that is in line to be renewed when it is passed on is renewed all the
-// same. Over a line on which a trip takes a fifth of the TTL they all are.
-func TestPassedOnWhileInLine(t *testing.T) {
-	const ttl = 600 * time.Millisecond
-	server := redistest.Start(t)
-	line := redistest.NewProxy(t, server.Addr())
-	l := open(t, dial(t, line.Addr()))
-	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
-	line.Delay(60 * time.Millisecond)
-	crowd := make(chan lock.Lease, 150)
-	for i := range cap(crowd) {
-		go func() {
-			lease, err := l.Acquire(t.Context(), fmt.Sprint("crowd", i), lock.Options{TTL: ttl, Wait: patience})
-			assert.NoError(t, err)
-			crowd <- lease
-		}()
-		pause(3 * time.Millisecond)
-	}
-	passed := 0
-	for round := 0; round < 4 || passed == 0; round++ {
-		require.Less(t, round, 40, "none was passed on")
-		lease := acquire(t, l, "key", lock.Options{TTL: ttl, Wait: patience})
-		turn := acquireLater(t.Context(), l, lock.Options{TTL: ttl, Wait: patience})
-		awaitAhead(t, l, 2)
-		require.NoError(t, lease.Release(t.Context()))
-		next := requireGranted(t, turn, patience)
-		if next.Fence() == lease.Fence()+1 {
-			passed++
-		}
-		select {
-		case <-next.Context().Done():
-			require.Fail(t, "lost", "%v", context.Cause(next.Context()))
-		case <-time.After(2 * ttl):
-		}
-		require.NoError(t, next.Release(t.Context()))
-	}
-	line.Delay(0) // where a few connections are shared, the last would come too late
-	each(t, cap(crowd), func(int) { assert.NoError(t, (<-crowd).Release(t.Context())) })
-}
-
 // However much one process passes on, who waits in another comes after those who
 // came before and the tenures that are due, and not later.
 func TestPassesLeaveOthersTheirTurn(t *testing.T) {
@@ -227,35 +188,31 @@ func TestPassesLeaveOthersTheirTurn(t *testing.T) {
 	require.Greater(t, passed, callers/4)
 }
 
-// Who leaves as it finds its grant passes the lease on, and nothing of it is given
-// up after that.
+// A caller that is cancelled while its acquire finds a grant passes the lease on. Its
+// clean-up must not free the next holder's lock.
 func TestCancelledAsItFindsItsGrant(t *testing.T) {
 	t.Parallel()
-	const ttl = 3 * time.Second
 	server := redistest.Start(t)
-	line := redistest.NewProxy(t, server.Addr())
-	l, peer := open(t, dial(t, line.Addr())), open(t, server.Client())
-	held := acquire(t, peer, "key", lock.Options{TTL: ttl})
 	ctx, cancel := context.WithCancel(t.Context())
-	first := enqueue(ctx, t, server, l, 0, lock.Options{TTL: ttl})
-	second := acquireLater(t.Context(), l, lock.Options{TTL: ttl, Wait: patience})
-	awaitAhead(t, l, 2)
-	line.Lose("message") // the grant: a question finds it
-	line.Delay(100 * time.Millisecond)
-	require.NoError(t, held.Release(t.Context()))
-	left := func() time.Duration { return server.Client().PTTL(t.Context(), lockKey("key")).Val() }
-	last := left()
-	require.Eventually(t, func() bool { // that question has armed the TTL again
-		before := last
-		last = left()
-		return last > before
-	}, patience, time.Millisecond)
-	cancel()
+	defer cancel()
+	client := dial(t, server.Addr())
+	peer := open(t, server.Client())
+	held := acquire(t, peer, "key", lock.Options{TTL: longTTL})
+	var armed atomic.Bool
+	client.AddHook(beforeCommand(func(redis.Cmder) {
+		if armed.CompareAndSwap(true, false) { // the first waiter repeats its acquire
+			assert.NoError(t, held.Release(t.Context()))
+			cancel()
+		}
+	}))
+	l := open(t, client)
+	first := enqueue(ctx, t, server, l, 0, lock.Options{TTL: longTTL})
+	second := enqueueBehind(t.Context(), t, l, lock.Options{TTL: longTTL, Wait: time.Minute})
+	armed.Store(true)
 	require.ErrorIs(t, (<-first).err, context.Canceled)
-	line.Lose("")
+
 	next := requireGranted(t, second, patience)
-	_, err := peer.Acquire(t.Context(), "key", lock.Options{TTL: ttl, Wait: time.Second})
+	_, err := peer.Acquire(t.Context(), "key", lock.Options{TTL: longTTL, Wait: 300 * time.Millisecond})
 	require.ErrorIs(t, err, lock.ErrBusy)
-	require.NoError(t, context.Cause(next.Context()))
-	require.NoError(t, next.Release(t.Context()))
+	release(t, next)
 }

@@ -24,7 +24,7 @@ func TestAcquireWhoseReplyIsLost(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
-	l := open(t, dial(t, proxy.Addr()))
+	l := open(t, dial(t, proxy.Addr()), defaultTimeout)
 	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
 
 	proxy.DropReplies(true)
@@ -41,7 +41,7 @@ func TestAcquireThatArrivesLate(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
-	l := open(t, dial(t, proxy.Addr()))
+	l := open(t, dial(t, proxy.Addr()), defaultTimeout)
 	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
 	monitor := server.Monitor(t)
 
@@ -90,7 +90,7 @@ func TestAcquireThatArrivesAfterABusyAnswer(t *testing.T) {
 		})
 		t.Cleanup(func() { _ = client.Close() })
 		peer := open(t, server.Client())
-		l := open(t, client)
+		l := open(t, client, defaultTimeout)
 		require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
 
 		held := acquire(t, peer, "key", lock.Options{TTL: longTTL})
@@ -102,6 +102,26 @@ func TestAcquireThatArrivesAfterABusyAnswer(t *testing.T) {
 		slow.Hold(false)
 		requireGone(t, server, "key")
 	}
+}
+
+// loseReply cuts the connection after Redis has run the script of call, and before the
+// reply arrives. call must repeat the script and succeed.
+func loseReply(t *testing.T, server *redistest.Server, line *redistest.Proxy, call func() error) {
+	t.Helper()
+	scripts := func() int64 {
+		calls := server.Commands("eval", "evalsha")
+		return calls["eval"] + calls["evalsha"]
+	}
+	before, done := scripts(), make(chan error, 1)
+	line.DropReplies(true)
+	go func() { done <- call() }()
+	eventually(t, func() bool { return scripts() > before })
+	line.Hold(true) // the second attempt must wait until replies pass again
+	line.CutAll()
+	line.DropReplies(false)
+	line.Hold(false)
+	require.NoError(t, receive(t, done))
+	require.Greater(t, scripts(), before+1)
 }
 
 // requireGone waits until nobody holds key, and for longer than a stray command
@@ -187,12 +207,9 @@ func TestReleaseWhoseReplyIsLost(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
-	l := open(t, dial(t, proxy.Addr()))
+	l := openWarm(t, server, proxy)
 	lease := acquire(t, l, "key", lock.Options{TTL: longTTL})
-	proxy.DropReplies(true)
-	cut := time.AfterFunc(100*time.Millisecond, func() { proxy.DropReplies(false) })
-	defer cut.Stop()
-	require.NoError(t, lease.Release(t.Context()))
+	loseReply(t, server, proxy, func() error { return lease.Release(t.Context()) })
 	requireGone(t, server, "key")
 }
 

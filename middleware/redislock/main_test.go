@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/reqlock/reqlock/internal/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -31,7 +32,7 @@ func TestConformance(t *testing.T) {
 		server := redistest.Start(t)
 		proxy := redistest.NewProxy(t, server.Addr())
 		return locktest.Fixture{
-			Locker: open(t, dial(t, proxy.Addr())),
+			Locker: open(t, dial(t, proxy.Addr()), conformanceTimeout(t)),
 			Peer:   open(t, server.Client()),
 			Lose: func(key string) {
 				require.NoError(t, server.Client().Del(t.Context(), lockKey(key)).Err())
@@ -42,16 +43,32 @@ func TestConformance(t *testing.T) {
 	})
 }
 
+// conformanceTimeout returns the default timeout only for the cases of locktest that
+// break the back end.
+func conformanceTimeout(t *testing.T) redislock.Option {
+	if strings.Contains(t.Name(), "_away") {
+		return defaultTimeout
+	}
+	return longTimeout
+}
+
 // lockKey is the name of a lock in Redis whose key needs no escaping.
 func lockKey(key string) string { return "reqlock:{" + key + "}:lock" }
 
 var unobserved = redislock.WithObserver(func(context.Context, lock.Event) {})
 
-// open returns a Locker that is closed when the test ends. Where no observer
-// is among opts its events go nowhere.
+// Lockers in tests have a long timeout, so that a busy machine does not look like an
+// outage. A test that needs a command to time out passes defaultTimeout.
+var (
+	longTimeout    = redislock.WithTimeout(patience)
+	defaultTimeout = redislock.WithTimeout(redisconn.DefaultTimeout)
+)
+
+// open returns a Locker that is closed when the test ends. Unless opts say otherwise,
+// the Locker has a long timeout and discards its events.
 func open(t testing.TB, client redis.UniversalClient, opts ...redislock.Option) *redislock.Locker {
 	t.Helper()
-	l, err := redislock.New(client, append([]redislock.Option{unobserved}, opts...)...)
+	l, err := redislock.New(client, append([]redislock.Option{unobserved, longTimeout}, opts...)...)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	return l

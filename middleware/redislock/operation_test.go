@@ -133,7 +133,7 @@ func TestStalledStreamingCredentialsBlockNeitherAcquireNorClose(t *testing.T) {
 	defer resume()
 	client := redis.NewClient(&redis.Options{Addr: server.Addr(), StreamingCredentialsProvider: provider})
 	defer client.Close()
-	l := open(t, client)
+	l := open(t, client, defaultTimeout)
 	release(t, acquire(t, l, "key", lock.Options{}))
 
 	provider.stalled.Store(true)

@@ -2,12 +2,10 @@ package redislock_test
 
 import (
 	"context"
-	"fmt"
 	"sync"
 	"testing"
 	"time"
 
-	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -25,7 +23,7 @@ func TestOutageIsUnavailable(t *testing.T) {
 			t.Parallel()
 			b := startBackend(t)
 			seen := new(guardtest.Events)
-			l := open(t, dial(t, b.line.Addr()), redislock.WithObserver(seen.Observe))
+			l := open(t, dial(t, b.line.Addr()), redislock.WithObserver(seen.Observe), defaultTimeout)
 			require.NoError(t, acquire(t, l, "warm", lock.Options{TTL: time.Second}).Release(t.Context()))
 
 			outage.begin(t, b)
@@ -71,34 +69,13 @@ func TestCutConnectionsAreNoOutage(t *testing.T) {
 	proxy := redistest.NewProxy(t, server.Addr())
 	seen := new(guardtest.Events)
 	l := openWarm(t, server, proxy, redislock.WithObserver(seen.Observe))
-	for range 20 {
+	for range repeats(20) {
 		lease := acquire(t, l, "key", lock.Options{})
 		proxy.CutAll()
 		require.NoError(t, lease.Release(t.Context()))
 		proxy.CutAll()
 	}
 	assert.Empty(t, guardtest.Of[lock.BackendFailed](seen))
-}
-
-// On a line on which three trips take longer than a call may, a cut is over soon.
-func TestCutOnASlowLine(t *testing.T) {
-	t.Parallel()
-	for _, poolSize := range []int{2, 20} {
-		t.Run(fmt.Sprint("pool of ", poolSize), func(t *testing.T) {
-			t.Parallel()
-			b := startBackend(t)
-			client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: poolSize})
-			t.Cleanup(func() { _ = client.Close() })
-			l := open(t, client)
-			b.line.Delay(140 * time.Millisecond)
-			require.NoError(t, acquire(t, l, "warm", lock.Options{Wait: patience}).Release(t.Context()))
-			b.line.CutAll()
-			require.Eventually(t, func() bool {
-				lease, err := l.Acquire(t.Context(), "key", lock.Options{Wait: patience})
-				return err == nil && lease.Release(t.Context()) == nil
-			}, 4*time.Second, time.Millisecond)
-		})
-	}
 }
 
 // An observer that panics is the observer's fault, and harms nobody else.

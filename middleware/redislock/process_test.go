@@ -147,7 +147,7 @@ func TestHolderKilled(t *testing.T) {
 	server := redistest.Start(t)
 	killed, other := startPod(t, server, ttl), startPod(t, server, ttl)
 	var last uint64
-	for range 3 {
+	for range repeats(3) {
 		killed.post(t.Context(), "key", time.Hour)
 		fence, _ := fields(t, killed.WaitFor("start "))
 		require.Greater(t, fence, last)

@@ -19,7 +19,7 @@ import (
 func quorumPods(t *testing.T, servers []*redistest.Server, n int) []*redislock.Locker {
 	pods := make([]*redislock.Locker, n)
 	for i := range pods {
-		pods[i] = openQuorum(t, addrsOf(servers))
+		pods[i] = openQuorum(t, addrsOf(servers), defaultTimeout)
 	}
 	return pods
 }
@@ -65,7 +65,7 @@ func TestQuorumWithoutMajority(t *testing.T) {
 		"paused": {(*redistest.Server).Pause, (*redistest.Server).Resume},
 	} {
 		t.Run(name, func(t *testing.T) {
-			l := openQuorum(t, addrsOf(servers))
+			l := openQuorum(t, addrsOf(servers), defaultTimeout)
 			held := acquireBack(t, l, "held", ttl) // the other test may have left it
 			for _, s := range servers[:2] {
 				away.begin(s)
@@ -93,7 +93,7 @@ func TestQuorumSilentMasters(t *testing.T) {
 		lines[i] = redistest.NewProxy(t, s.Addr())
 		addrs[i] = lines[i].Addr()
 	}
-	l, peer := openQuorum(t, addrs), openQuorum(t, addrs)
+	l, peer := openQuorum(t, addrs, defaultTimeout), openQuorum(t, addrs, defaultTimeout)
 	short := acquire(t, l, "short", lock.Options{TTL: 300 * time.Millisecond})
 	lines[0].BlackHole(true)
 	lines[3].BlackHole(true)
@@ -143,7 +143,7 @@ func TestQuorumFencesAreAgreed(t *testing.T) {
 	require.NoError(t, servers[0].Client().Set(t.Context(), "reqlock:{key}:fence", ahead, time.Hour).Err())
 	last := ahead
 	for round, dead := range [][2]int{{3, 4}, {0, 1}, {2, 3}, {0, 4}, {1, 2}} {
-		l := openQuorum(t, addrsOf(servers))
+		l := openQuorum(t, addrsOf(servers), defaultTimeout)
 		for _, i := range dead {
 			servers[i].Pause()
 		}

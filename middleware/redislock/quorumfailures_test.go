@@ -85,7 +85,7 @@ func TestQuorumSlowMastersAreReminded(t *testing.T) {
 	const ttl = time.Second
 	servers := redistest.StartMasters(t, 5)
 	lines, addrs := quorumLines(t, servers)
-	l := openQuorum(t, addrs)
+	l := openQuorum(t, addrs, defaultTimeout)
 	lines[3].Delay(10 * time.Millisecond)
 	lines[4].Delay(10 * time.Millisecond)
 	held := acquire(t, l, "key", lock.Options{TTL: ttl})
@@ -95,7 +95,7 @@ func TestQuorumSlowMastersAreReminded(t *testing.T) {
 			return servers[i].Client().Exists(t.Context(), lockKey("key")).Val() == 1
 		}, 3*ttl, time.Millisecond, "server %d", i)
 	}
-	_, err := openQuorum(t, addrs).Acquire(t.Context(), "key", lock.Options{TTL: ttl})
+	_, err := openQuorum(t, addrs, defaultTimeout).Acquire(t.Context(), "key", lock.Options{TTL: ttl})
 	require.ErrorIs(t, err, lock.ErrBusy)
 	require.NoError(t, context.Cause(held.Context()))
 	require.NoError(t, held.Release(t.Context()))
@@ -122,7 +122,7 @@ func TestQuorumOutageWhileWaiting(t *testing.T) {
 	t.Parallel()
 	servers := redistest.StartMasters(t, 3)
 	lines, addrs := quorumLines(t, servers)
-	l, peer := openQuorum(t, addrs), openQuorum(t, addrsOf(servers))
+	l, peer := openQuorum(t, addrs, defaultTimeout), openQuorum(t, addrsOf(servers), defaultTimeout)
 	lease := acquire(t, peer, "key", lock.Options{TTL: time.Minute})
 	waiter := acquireLater(t.Context(), l, lock.Options{TTL: time.Minute, Wait: time.Minute})
 	awaitMostQueue(t, servers, 1)
@@ -204,7 +204,7 @@ func TestQuorumStolenAsSeenByOne(t *testing.T) {
 	t.Parallel()
 	servers := redistest.StartMasters(t, 5)
 	lines, addrs := quorumLines(t, servers)
-	lease := acquire(t, openQuorum(t, addrs), "key", lock.Options{TTL: 3 * time.Second})
+	lease := acquire(t, openQuorum(t, addrs, defaultTimeout), "key", lock.Options{TTL: 3 * time.Second})
 	require.Eventually(t, func() bool { // everywhere, with the next renewal at the latest
 		for _, s := range servers {
 			if s.Client().Exists(t.Context(), lockKey("key")).Val() == 0 {

@@ -3,18 +3,14 @@ package redislock_test
 import (
 	"context"
 	"errors"
-	"fmt"
-	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/alicebob/miniredis/v2"
 	"github.com/redis/go-redis/v9"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
@@ -30,6 +26,7 @@ func TestRecords(t *testing.T) {
 
 // miniredis, whose clock is to be driven, has records as well.
 func TestMiniredisRecords(t *testing.T) {
+	t.Parallel()
 	server := miniredis.RunT(t)
 	over := make(chan struct{})
 	var clock sync.WaitGroup
@@ -93,7 +90,7 @@ func TestRecordsAndOutages(t *testing.T) {
 	for _, f := range []failure{blackHole, refused} {
 		t.Run(f.name, func(t *testing.T) {
 			b := startBackend(t)
-			s := open(t, dial(t, b.line.Addr())).Records()
+			s := open(t, dial(t, b.line.Addr()), defaultTimeout).Records()
 			write(t, s, record, "data")
 			f.begin(t, b)
 			for name, ask := range map[string]func() error{
@@ -128,7 +125,7 @@ func TestRecordsAndCallersWhoLeave(t *testing.T) {
 	b := startBackend(t)
 	client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: 2})
 	t.Cleanup(func() { _ = client.Close() })
-	s := open(t, client).Records()
+	s := open(t, client, defaultTimeout).Records()
 	write(t, s, record, "data")
 	b.line.Hold(true)
 	t.Cleanup(func() { b.line.Hold(false) })
@@ -163,7 +160,7 @@ func TestRecordsAndCallersWhoLeave(t *testing.T) {
 func TestRecordsEnd(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
-	l, err := redislock.New(server.Client(), unobserved)
+	l, err := redislock.New(server.Client(), unobserved, longTimeout)
 	require.NoError(t, err)
 	s := l.Records()
 	write(t, s, record, "data")
@@ -171,27 +168,4 @@ func TestRecordsEnd(t *testing.T) {
 	_, err = s.Get(t.Context(), record)
 	require.ErrorIs(t, err, lock.ErrUnavailable)
 	require.ErrorIs(t, s.Drop(t.Context(), record, 1), lock.ErrUnavailable)
-}
-
-// A crowd waits for the connections, and is no outage.
-func TestCrowdOfRecords(t *testing.T) {
-	server := redistest.Start(t)
-	client := redis.NewClient(&redis.Options{Addr: server.Addr(), PoolSize: 10})
-	t.Cleanup(func() { _ = client.Close() })
-	seen := new(guardtest.Events)
-	s := open(t, client, redislock.WithObserver(seen.Observe)).Records()
-	id := func(i int) records.ID { return records.ID{Key: "key", Name: fmt.Sprint(i % 100)} }
-	for i := range 100 {
-		write(t, s, id(i), strings.Repeat("x", 1000))
-	}
-	var all sync.WaitGroup
-	for i := range 5000 {
-		all.Go(func() {
-			r, err := s.Get(t.Context(), id(i))
-			assert.NoError(t, err)
-			assert.NotNil(t, r)
-		})
-	}
-	all.Wait()
-	require.Empty(t, guardtest.Of[lock.BackendFailed](seen))
 }

@@ -24,11 +24,11 @@ func TestClaimsAreDroppedAfterAnOutage(t *testing.T) {
 	for name, begin := range map[string]func(t *testing.T) (records.Store, []*redistest.Server, []*redistest.Proxy){
 		"single": func(t *testing.T) (records.Store, []*redistest.Server, []*redistest.Proxy) {
 			lines, addrs := quorumLines(t, masters[:1])
-			return open(t, dial(t, addrs[0])).Records(), masters[:1], lines
+			return open(t, dial(t, addrs[0]), defaultTimeout).Records(), masters[:1], lines
 		},
 		"quorum": func(t *testing.T) (records.Store, []*redistest.Server, []*redistest.Proxy) {
 			lines, addrs := quorumLines(t, masters)
-			return openQuorum(t, addrs).Records(), masters, lines
+			return openQuorum(t, addrs, defaultTimeout).Records(), masters, lines
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -62,7 +62,7 @@ func TestClaimThatArrivesLate(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	line := redistest.NewProxy(t, server.Addr())
-	s := open(t, dial(t, line.Addr())).Records()
+	s := open(t, dial(t, line.Addr()), defaultTimeout).Records()
 	id := records.ID{Key: "key", Name: "name"}
 	write(t, s, records.ID{Key: "key", Name: "warm"}, "data")
 	m := server.Monitor(t)
@@ -115,7 +115,7 @@ func TestRecordsOnCutConnections(t *testing.T) {
 	line := redistest.NewProxy(t, server.Addr())
 	seen := new(guardtest.Events)
 	s := openWarm(t, server, line, redislock.WithObserver(seen.Observe)).Records()
-	for i := range 20 {
+	for i := range repeats(20) {
 		id := records.ID{Key: "key", Name: fmt.Sprint(i)}
 		line.CutAll()
 		found, err := s.Claim(t.Context(), id, records.Claim{Fence: 1, Keep: time.Minute})

@@ -26,7 +26,8 @@ func TestNewReportsEveryProblem(t *testing.T) {
 	for _, problem := range []string{"client of type <nil>", "empty prefix", "option 2 of 4 is nil", "nil observer", "0 callers"} {
 		assert.ErrorContains(t, err, problem)
 	}
-	_, err = redislock.New((*redis.Client)(nil), redislock.WithPrefix("a{b}"), redislock.WithHandoff(65))
+	_, err = redislock.New((*redis.Client)(nil), redislock.WithPrefix("a{b}"), redislock.WithHandoff(65), redislock.WithTimeout(0))
+	assert.ErrorContains(t, err, "WithTimeout: 0s")
 	assert.ErrorContains(t, err, "client is nil")
 	assert.ErrorContains(t, err, "brace")
 	assert.ErrorContains(t, err, "65 callers")
@@ -121,7 +122,7 @@ func TestCloseDoesNotWaitForAllCleanUp(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
-	l := open(t, dial(t, proxy.Addr()))
+	l := open(t, dial(t, proxy.Addr()), defaultTimeout)
 	leases := make([]lock.Lease, 100)
 	for i := range leases {
 		leases[i] = acquire(t, l, fmt.Sprint("key", i), lock.Options{TTL: longTTL})

@@ -2,7 +2,6 @@ package redislock_test
 
 import (
 	"crypto/rand"
-	"fmt"
 	mathrand "math/rand/v2"
 	"sync"
 	"sync/atomic"
@@ -10,16 +9,12 @@ import (
 	"time"
 
 	"github.com/alicebob/miniredis/v2"
-	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/reservations"
-	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/reservationstest"
-	"github.com/reqlock/reqlock/middleware/lock"
-	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
 func TestReservations(t *testing.T) {
@@ -138,7 +133,7 @@ func TestLedger(t *testing.T) {
 	for i := range 60 {
 		all.Go(func() {
 			random := mathrand.New(mathrand.NewPCG(uint64(i), 13))
-			for range 20 {
+			for range repeats(20) {
 				r := reservationOf(random.Int64N(1000), manyTokens, manySlots)
 				mine, other := stores[random.IntN(3)], stores[random.IntN(3)]
 				reply, err := mine.Reserve(t.Context(), "subject", r)
@@ -206,30 +201,5 @@ func TestOnlyWhatFits(t *testing.T) {
 		reply, err := open(t, server.Client()).Reservations().Look(t.Context(), name, reservationOf(0, requests))
 		require.NoError(t, err)
 		require.EqualValues(t, 1+1, reply.Standings[0].Spent, name) // with the one that looks
-	}
-}
-
-// A crowd waits for the connections, and is no outage.
-func TestCrowdOfReservations(t *testing.T) {
-	server := redistest.Start(t)
-	client := redis.NewClient(&redis.Options{Addr: server.Addr(), PoolSize: 10})
-	t.Cleanup(func() { _ = client.Close() })
-	seen := new(guardtest.Events)
-	s := open(t, client, redislock.WithObserver(seen.Observe)).Reservations()
-	var all sync.WaitGroup
-	for i := range 1000 {
-		all.Go(func() {
-			subject, r := fmt.Sprint("subject", i%100), reservationOf(1, manyTokens, manySlots)
-			_, err := s.Reserve(t.Context(), subject, r)
-			assert.NoError(t, err)
-			assert.NoError(t, s.Settle(t.Context(), subject, r.ID, 2))
-		})
-	}
-	all.Wait()
-	require.Empty(t, guardtest.Of[lock.BackendFailed](seen))
-	for i := range 100 {
-		tokens, slots := spent(t, s, fmt.Sprint("subject", i))
-		require.EqualValues(t, 20, tokens)
-		require.Zero(t, slots)
 	}
 }

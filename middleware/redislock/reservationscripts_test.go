@@ -10,10 +10,12 @@ import (
 
 	"github.com/alicebob/miniredis/v2"
 	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"pgregory.net/rapid"
 
 	"github.com/reqlock/reqlock/internal/reservations"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
 
@@ -80,9 +82,12 @@ func TestReservationScriptsAreTheModel(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	scripts := learnQuotaScripts(t, server)
-	mini := scripts
-	mini.client = dial(t, miniredis.RunT(t).Addr())
-	for name, scripts := range map[string]quotaScripts{"redis": scripts, "miniredis": mini} {
+	servers := map[string]quotaScripts{"redis": scripts}
+	if testkit.Full { // miniredis compiles the script for each call
+		scripts.client = dial(t, miniredis.RunT(t).Addr())
+		servers["miniredis"] = scripts
+	}
+	for name, scripts := range servers {
 		t.Run(name, func(t *testing.T) {
 			subjects := 0
 			rapid.Check(t, func(rt *rapid.T) {
@@ -180,9 +185,7 @@ func TestLapsedReservationsAreSwept(t *testing.T) {
 		r.Limits[1].N = slots
 		return scripts.doReserve("subject", now, r, false)
 	}
-	for range many {
-		require.Equal(t, -1, one(now, many).Denied)
-	}
+	each(t, many, func(int) { assert.Equal(t, -1, one(now, many).Denied) })
 	require.Equal(t, 1, one(now, many).Denied)
 	later := int64(now + (time.Minute + reservations.Late).Milliseconds())
 	for i, left := range []int64{many - 1000 + 1, many - 2000 + 2, 3} {

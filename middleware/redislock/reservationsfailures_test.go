@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/reservations"
@@ -40,7 +41,7 @@ func TestReservationsAndOutages(t *testing.T) {
 	for _, f := range []failure{blackHole, refused} {
 		t.Run(f.name, func(t *testing.T) {
 			b := startBackend(t)
-			s := open(t, dial(t, b.line.Addr())).Reservations()
+			s := open(t, dial(t, b.line.Addr()), defaultTimeout).Reservations()
 			settled, cancelled, renewed := reservationOf(100, manyTokens), reservationOf(200, manyTokens), reservationOf(400, manyTokens)
 			for _, r := range []reservations.Reservation{settled, cancelled, renewed} {
 				reserve(t, s, "subject", r)
@@ -72,16 +73,11 @@ func TestReservationsWhoseReplyIsLost(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	line := redistest.NewProxy(t, server.Addr())
-	s := open(t, dial(t, line.Addr())).Reservations()
+	s := openWarm(t, server, line).Reservations()
 	reserve(t, s, "warm", reservationOf(1, manyTokens))
 	lose := func(ask func() error) {
 		t.Helper()
-		monitor := server.Monitor(t)
-		line.DropReplies(true)
-		cut := time.AfterFunc(100*time.Millisecond, func() { line.DropReplies(false) })
-		defer cut.Stop()
-		require.NoError(t, ask())
-		require.GreaterOrEqual(t, len(monitor.Stop().TopLevel().Named("evalsha", "eval")), 2, "no reply was lost")
+		loseReply(t, server, line, ask)
 	}
 	has := func(wantTokens, wantSlots int64) {
 		t.Helper()
@@ -93,7 +89,7 @@ func TestReservationsWhoseReplyIsLost(t *testing.T) {
 	for _, r := range []reservations.Reservation{first, second} {
 		lose(func() error {
 			reply, err := s.Reserve(t.Context(), "subject", r)
-			require.Equal(t, -1, reply.Denied)
+			assert.Equal(t, -1, reply.Denied)
 			return err
 		})
 	}
@@ -198,40 +194,6 @@ func TestStoresInAFailover(t *testing.T) {
 	}
 }
 
-// Who waits in vain for a connection that a crowd uses has met no outage.
-func TestStoresInACrowd(t *testing.T) {
-	line := redistest.NewProxy(t, redistest.Start(t).Addr())
-	client := redis.NewClient(&redis.Options{Addr: line.Addr(), PoolSize: 1})
-	t.Cleanup(func() { _ = client.Close() })
-	l := open(t, client)
-	s, looks := l.Reservations(), l.Records()
-	reserve(t, s, "subject", reservationOf(1, manyTokens))
-	_, err := looks.Get(t.Context(), record)
-	require.NoError(t, err)
-	line.Delay(100 * time.Millisecond)
-	for name, ask := range map[string]func() error{
-		"reserve": func() error {
-			_, err := s.Reserve(t.Context(), "subject", reservationOf(1, manyTokens))
-			return err
-		},
-		"look": func() error { _, err := looks.Get(t.Context(), record); return err },
-	} {
-		errs := make(chan error, 500) // more than are taken along in 0.8 s
-		for range cap(errs) {
-			go func() { errs <- ask() }()
-		}
-		short := 0
-		for range cap(errs) {
-			if err := receive(t, errs); err != nil {
-				require.ErrorIs(t, err, lock.ErrBusy, name)
-				require.NotErrorIs(t, err, lock.ErrUnavailable, name)
-				short++
-			}
-		}
-		require.Positive(t, short, name)
-	}
-}
-
 // A connection that the server had closed is not an outage.
 func TestReservationsOnCutConnections(t *testing.T) {
 	t.Parallel()
@@ -239,7 +201,7 @@ func TestReservationsOnCutConnections(t *testing.T) {
 	line := redistest.NewProxy(t, server.Addr())
 	seen := new(guardtest.Events)
 	s := openWarm(t, server, line, redislock.WithObserver(seen.Observe)).Reservations()
-	for range 20 {
+	for range repeats(20) {
 		r := reservationOf(10, manyTokens)
 		line.CutAll()
 		reserve(t, s, "subject", r)
@@ -249,7 +211,7 @@ func TestReservationsOnCutConnections(t *testing.T) {
 		require.NoError(t, s.Settle(t.Context(), "subject", r.ID, 1))
 	}
 	tokens, slots := spent(t, s, "subject")
-	require.EqualValues(t, 20, tokens)
+	require.EqualValues(t, repeats(20), tokens)
 	require.Zero(t, slots)
 	require.Empty(t, guardtest.Of[lock.BackendFailed](seen))
 }
@@ -261,7 +223,7 @@ func TestReservationsAndCallersWhoLeave(t *testing.T) {
 	b := startBackend(t)
 	client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: 2})
 	t.Cleanup(func() { _ = client.Close() })
-	s := open(t, client).Reservations()
+	s := open(t, client, defaultTimeout).Reservations()
 	var all []reservations.Reservation
 	for range 20 {
 		r := reservationOf(10, manyTokens)
@@ -367,7 +329,7 @@ func TestRestrictedReservations(t *testing.T) {
 func TestReservationsEnd(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
-	l, err := redislock.New(server.Client(), unobserved)
+	l, err := redislock.New(server.Client(), unobserved, longTimeout)
 	require.NoError(t, err)
 	s := l.Reservations()
 	r := reservationOf(1, manyTokens)

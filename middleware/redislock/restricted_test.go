@@ -78,7 +78,11 @@ func (r restriction) pair(t *testing.T) pair {
 	server, client := r.start(t)
 	p.server = server
 	p.holder = serve(t, client(), handler, middleware.WithTTL(longTTL), middleware.WithWait(patience))
-	p.waiter = serve(t, client(), handler, middleware.WithTTL(longTTL), middleware.WithWait(patience))
+	timeout := longTimeout
+	if r.refused == "subscribe" && r.answer != unknownCommand { // detected after several timeouts
+		timeout = defaultTimeout
+	}
+	p.waiter = serveWith(t, client(), timeout, handler, middleware.WithTTL(longTTL), middleware.WithWait(patience))
 	return p
 }
 

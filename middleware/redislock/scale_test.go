@@ -1,3 +1,5 @@
+//go:build full
+
 package redislock_test
 
 import (
@@ -199,22 +201,6 @@ func requireOnlyFences(t *testing.T, server *redistest.Server, ttl time.Duration
 			require.LessOrEqual(t, left.Val(), ttl+time.Minute, left)
 		}
 	}
-}
-
-// atOnce is how many goroutines there are for what is done to many keys.
-const atOnce = 64
-
-// each calls do for 0 to n-1, atOnce at a time, until the test has failed.
-func each(t *testing.T, n int, do func(i int)) {
-	var all sync.WaitGroup
-	for first := range min(n, atOnce) {
-		all.Go(func() {
-			for i := first; i < n && !t.Failed(); i += atOnce {
-				do(i)
-			}
-		})
-	}
-	all.Wait()
 }
 
 // timed is a Locker that notes how long its releases take.

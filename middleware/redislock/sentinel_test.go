@@ -20,7 +20,7 @@ import (
 func sentinelPods(t *testing.T, sentinel *redistest.Sentinel, n int) []*redislock.Locker {
 	pods := make([]*redislock.Locker, n)
 	for i := range pods {
-		pods[i] = open(t, sentinel.Client())
+		pods[i] = open(t, sentinel.Client(), defaultTimeout)
 	}
 	return pods
 }
@@ -121,7 +121,7 @@ func TestSentinelSilence(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			lines := proxiesOf(t, sentinel.Addrs()...)
 			seen := new(guardtest.Events)
-			l := open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = lines.dial }), redislock.WithObserver(seen.Observe))
+			l := open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = lines.dial }), redislock.WithObserver(seen.Observe), defaultTimeout)
 			crowd(t, l, 50) // opens connections
 			held := acquire(t, l, "held", lock.Options{TTL: ttl})
 			for _, p := range lines {
@@ -149,8 +149,8 @@ func TestSentinelRestartThenFailover(t *testing.T) {
 		addrs = append(addrs, s.Addr())
 	}
 	lines := proxiesOf(t, append(addrs, sentinel.Addrs()...)...)
-	cutOff := open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = lines.dial }))
-	l := open(t, sentinel.Client())
+	cutOff := open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = lines.dial }), defaultTimeout)
+	l := open(t, sentinel.Client(), defaultTimeout)
 	pause(ttl) // the replicas have been up for longer than the TTL
 	older := acquire(t, cutOff, "key", lock.Options{TTL: ttl})
 	require.NoError(t, acquire(t, l, "other", lock.Options{TTL: ttl}).Release(t.Context()))
@@ -176,7 +176,7 @@ func TestClosedFailoverClientIsNamedInTheError(t *testing.T) {
 	t.Parallel()
 	sentinel := redistest.StartSentinel(t)
 	client := sentinel.Client()
-	l := open(t, client)
+	l := open(t, client, defaultTimeout)
 	release(t, acquire(t, l, "key", lock.Options{}))
 	require.NoError(t, client.Close())
 	require.NoError(t, sentinel.Master().Client().ClientKillByFilter(t.Context(), "TYPE", "normal").Err())

@@ -36,7 +36,7 @@ func TestMillionOneOffKeys(t *testing.T) {
 		expired = ttl + time.Minute + 30*time.Second // Redis removes what has expired when it gets round to it
 	)
 	server := redistest.Start(t)
-	l := open(t, server.Client())
+	l := open(t, server.Client(), defaultTimeout)
 	monitor := server.Monitor(t)
 	for range 2 { // the first time the scripts are sent whole
 		require.NoError(t, acquire(t, l, "recorded", lock.Options{TTL: ttl}).Release(t.Context()))
@@ -134,7 +134,7 @@ func TestQuorumComesAndGoes(t *testing.T) {
 	const ttl = 2 * time.Second
 	servers := redistest.StartMasters(t, 5)
 	lines, addrs := quorumLines(t, servers)
-	pods := []*redislock.Locker{openQuorum(t, addrs), openQuorum(t, addrs), openQuorum(t, addrs)}
+	pods := []*redislock.Locker{openQuorum(t, addrs, defaultTimeout), openQuorum(t, addrs, defaultTimeout), openQuorum(t, addrs, defaultTimeout)}
 	w := startLoad(t, ttl, []string{"a", "b"}, pods...)
 	w.awaitServed()
 	for minute, round := time.Now(), 0; time.Since(minute) < time.Minute; round++ {
@@ -171,7 +171,7 @@ func TestQuorumComesAndGoes(t *testing.T) {
 func TestClusterForgetsMasters(t *testing.T) {
 	const ttl = 2 * time.Second
 	cluster := redistest.StartCluster(t)
-	l, peer := open(t, cluster.Client()), open(t, cluster.Client())
+	l, peer := open(t, cluster.Client(), defaultTimeout), open(t, cluster.Client(), defaultTimeout)
 	for round := range 2 {
 		old := cluster.Masters()[round]
 		key := cluster.Key(old, "k")

@@ -65,7 +65,7 @@ func TestStorm(t *testing.T) {
 				client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: poolSize})
 				t.Cleanup(func() { _ = client.Close() })
 				locks = append(locks, open(t, client, redislock.WithHandoff([]int{16, 1, 16}[i]),
-					redislock.WithObserver(func(context.Context, lock.Event) {})))
+					redislock.WithObserver(func(context.Context, lock.Event) {}), defaultTimeout))
 			}
 			b.line.Delay(2 * time.Millisecond)
 			ctx, stop := context.WithTimeout(t.Context(), lasts)

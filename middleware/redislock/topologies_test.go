@@ -45,7 +45,7 @@ func openQuorum(t testing.TB, addrs []string, opts ...redislock.Option) *redislo
 	for i, addr := range addrs {
 		clients[i] = dial(t, addr)
 	}
-	l, err := redislock.NewQuorum(clients, append([]redislock.Option{unobserved}, opts...)...)
+	l, err := redislock.NewQuorum(clients, append([]redislock.Option{unobserved, longTimeout}, opts...)...)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	return l

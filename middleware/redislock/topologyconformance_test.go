@@ -31,8 +31,8 @@ func TestClusterConformance(t *testing.T) {
 		far := proxiesOf(t, cluster.Addrs()...)
 		admin := cluster.Client()
 		return locktest.Fixture{
-			Locker: open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = far.dial })),
-			Peer:   open(t, cluster.Client()),
+			Locker: open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = far.dial }), conformanceTimeout(t)),
+			Peer:   open(t, cluster.Client(), conformanceTimeout(t)),
 			Lose:   func(key string) { require.NoError(t, admin.Del(t.Context(), lockKey(key)).Err()) },
 			Break:  func() { far.blackHole(true) },
 			Heal:   func() { far.blackHole(false) },
@@ -54,8 +54,8 @@ func TestSentinelConformance(t *testing.T) {
 		far := proxiesOf(t, append(addrs, sentinel.Addrs()...)...)
 		admin := sentinel.Client()
 		return locktest.Fixture{
-			Locker: open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = far.dial })),
-			Peer:   open(t, sentinel.Client()),
+			Locker: open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = far.dial }), conformanceTimeout(t)),
+			Peer:   open(t, sentinel.Client(), conformanceTimeout(t)),
 			Lose:   func(key string) { require.NoError(t, admin.Del(t.Context(), lockKey(key)).Err()) },
 			Break:  func() { far.blackHole(true) },
 			Heal:   func() { far.blackHole(false) },
@@ -77,8 +77,8 @@ func TestQuorumConformance(t *testing.T) {
 			far = append(far, lines[s.Addr()].Addr())
 		}
 		return locktest.Fixture{
-			Locker: openQuorum(t, far),
-			Peer:   openQuorum(t, addrsOf(servers)),
+			Locker: openQuorum(t, far, conformanceTimeout(t)),
+			Peer:   openQuorum(t, addrsOf(servers), conformanceTimeout(t)),
 			Lose: func(key string) {
 				for _, s := range servers {
 					require.NoError(t, s.Client().Del(t.Context(), lockKey(key)).Err())
@@ -138,7 +138,7 @@ func TestQuorumReservations(t *testing.T) {
 func TestRecordsInACluster(t *testing.T) {
 	t.Parallel()
 	cluster := redistest.StartCluster(t)
-	s := open(t, cluster.Client()).Records()
+	s := open(t, cluster.Client(), defaultTimeout).Records()
 	from, to := cluster.Masters()[0], cluster.Masters()[1]
 	id := records.ID{Key: cluster.Key(from, "key"), Name: "name"}
 	write(t, s, id, "data")
@@ -160,7 +160,7 @@ func TestRecordsInACluster(t *testing.T) {
 func TestReservationsInACluster(t *testing.T) {
 	t.Parallel()
 	cluster := redistest.StartCluster(t)
-	s := open(t, cluster.Client()).Reservations()
+	s := open(t, cluster.Client(), defaultTimeout).Reservations()
 	from, to := cluster.Masters()[0], cluster.Masters()[1]
 	subject := cluster.Key(from, "subject")
 	first, second := reservationOf(10, manyTokens), reservationOf(20, manyTokens)

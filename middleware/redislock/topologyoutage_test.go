@@ -30,8 +30,8 @@ func TestWhoComesBehindOneThatAskedIsToldAtOnce(t *testing.T) {
 		locks *redislock.Locker
 		begin func()
 	}{
-		"single": {open(t, dial(t, single.line.Addr())), func() { blackHole.begin(t, single) }},
-		"quorum": {openQuorum(t, []string{away[addrs[0]].Addr(), away[addrs[1]].Addr(), addrs[2]}), func() { away.blackHole(true) }},
+		"single": {open(t, dial(t, single.line.Addr()), defaultTimeout), func() { blackHole.begin(t, single) }},
+		"quorum": {openQuorum(t, []string{away[addrs[0]].Addr(), away[addrs[1]].Addr(), addrs[2]}, defaultTimeout), func() { away.blackHole(true) }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			require.NoError(t, acquire(t, tt.locks, "first", lock.Options{}).Release(t.Context()))
@@ -65,7 +65,7 @@ func TestClusterOutageFromTheStart(t *testing.T) {
 	far := proxiesOf(t, cluster.Addrs()...)
 	far.blackHole(true)
 	seen := new(guardtest.Events)
-	l := open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = far.dial }), redislock.WithObserver(seen.Observe))
+	l := open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = far.dial }), redislock.WithObserver(seen.Observe), defaultTimeout)
 	requireOutage(t, l)
 	far.blackHole(false)
 	guardtest.Await[lock.BackendRecovered](t, seen)
@@ -79,7 +79,7 @@ func TestQuorumWithoutAMember(t *testing.T) {
 	addrs := addrsOf(redistest.StartMasters(t, 3))
 	away := proxiesOf(t, addrs[0])
 	seen := new(guardtest.Events)
-	l := openQuorum(t, []string{away[addrs[0]].Addr(), addrs[1], addrs[2]}, redislock.WithObserver(seen.Observe))
+	l := openQuorum(t, []string{away[addrs[0]].Addr(), addrs[1], addrs[2]}, redislock.WithObserver(seen.Observe), defaultTimeout)
 	crowd(t, l, 10)
 	away.blackHole(true)
 	crowd(t, l, 10)
@@ -94,7 +94,7 @@ func TestQuorumWithoutAMember(t *testing.T) {
 func TestQuorumKeepsBack(t *testing.T) {
 	t.Parallel()
 	servers := redistest.StartMasters(t, 3)
-	l := openQuorum(t, addrsOf(servers))
+	l := openQuorum(t, addrsOf(servers), defaultTimeout)
 	require.NoError(t, acquire(t, l, "key", lock.Options{TTL: outageTTL}).Release(t.Context()))
 	awaitWarm(t, 1, servers...)
 	servers[0].Restart()
@@ -165,7 +165,7 @@ func TestQuorumRecordsOfASlowMember(t *testing.T) {
 	t.Parallel()
 	servers := redistest.StartMasters(t, 3)
 	lines, addrs := quorumLines(t, servers)
-	s := openQuorum(t, addrs).Records()
+	s := openQuorum(t, addrs, defaultTimeout).Records()
 	write(t, s, records.ID{Key: "warm", Name: "name"}, "data")
 	lines[2].Delay(50 * time.Millisecond) // longer than members are waited for that don't matter
 	stray := servers[0].Client().Set(t.Context(), "reqlock:{key}:replay:name", "c1 stray", time.Minute)
@@ -184,7 +184,7 @@ func TestQuorumReservationsWithoutOne(t *testing.T) {
 	t.Parallel()
 	servers := redistest.StartMasters(t, 3)
 	lines, addrs := quorumLines(t, servers)
-	s := openQuorum(t, addrs).Reservations()
+	s := openQuorum(t, addrs, defaultTimeout).Reservations()
 	const many = 60
 	subject := func(i int) string { return fmt.Sprint("subject", i) }
 	for i := range many {

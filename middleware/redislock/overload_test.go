@@ -1,0 +1,388 @@
+//go:build full
+
+package redislock_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/records"
+	"github.com/reqlock/reqlock/middleware/redislock"
+)
+
+// A pool that is too small for what is asked through it says so, in time.
+func TestNoTripInTime(t *testing.T) {
+	const callers = 1500 // more than are taken along in 0.8 s, by trips of 128
+	server := redistest.Start(t)
+	proxy := redistest.NewProxy(t, server.Addr())
+	client := redis.NewClient(&redis.Options{Addr: proxy.Addr(), PoolSize: 1})
+	defer client.Close()
+	l := open(t, client, defaultTimeout)
+	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
+	proxy.Delay(100 * time.Millisecond)
+	var all sync.WaitGroup
+	var short atomic.Int32
+	for i := range callers {
+		all.Go(func() {
+			start := time.Now()
+			lease, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{})
+			assert.Less(t, time.Since(start), 2*time.Second)
+			if err != nil {
+				assert.ErrorIs(t, err, lock.ErrBusy) // no outage
+				assert.ErrorContains(t, err, "pool is too small")
+				short.Add(1)
+				return
+			}
+			assert.NoError(t, lease.Release(t.Context()))
+		})
+	}
+	all.Wait()
+	require.Positive(t, short.Load())
+	require.Less(t, short.Load(), int32(callers))
+	require.Empty(t, server.Keys("*:tombstones"), "nothing was sent for those")
+}
+
+// Callers that come, wait, try and leave at random do not get into each other's
+// way, on few connections.
+func TestCancelStorm(t *testing.T) {
+	server := redistest.Start(t)
+	client := redis.NewClient(&redis.Options{Addr: server.Addr(), PoolSize: 2})
+	defer client.Close()
+	l, peer := open(t, client), open(t, server.Client())
+	gone := fmt.Errorf("gone")
+	var all sync.WaitGroup
+	for i := range 2000 {
+		all.Go(func() {
+			ctx, leave := context.WithCancelCause(t.Context())
+			defer leave(nil)
+			leaves := i%3 == 0
+			if leaves {
+				time.AfterFunc(time.Duration(i%50)*time.Millisecond, func() { leave(gone) })
+			}
+			on := l
+			if i%4 == 0 {
+				on = peer
+			}
+			lease, err := on.Acquire(ctx, fmt.Sprint("key", i%20), lock.Options{Wait: time.Duration(i%5) * 100 * time.Millisecond})
+			switch {
+			case err == nil:
+				assert.NoError(t, lease.Release(ctx))
+			case leaves:
+				assert.True(t, errors.Is(err, gone) || errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrQueueFull), "%v", err)
+			default:
+				assert.True(t, errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrQueueFull), "%v", err)
+			}
+		})
+	}
+	all.Wait()
+	require.Empty(t, server.Keys("*:lock"))
+}
+
+// However many requests are there for however few connections: a server that
+// does not answer costs each of them less than a second, and one that answers
+// again nobody.
+func TestCrowdMeetsAnOutage(t *testing.T) {
+	for _, poolSize := range []int{1, 10} {
+		t.Run(fmt.Sprint("pool of ", poolSize), func(t *testing.T) {
+			b := startBackend(t)
+			client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: poolSize})
+			t.Cleanup(func() { _ = client.Close() })
+			l := open(t, client, defaultTimeout)
+			require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
+			b.line.BlackHole(true)
+			for range 2 { // as it begins, and once it is known
+				var all sync.WaitGroup
+				for i := range 300 {
+					all.Go(func() {
+						start := time.Now()
+						_, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{Wait: time.Duration(i%3) * 10 * time.Second})
+						assert.ErrorIs(t, err, lock.ErrUnavailable)
+						assert.Less(t, time.Since(start), time.Second)
+					})
+				}
+				all.Wait()
+			}
+			b.line.BlackHole(false)
+			require.Eventually(t, func() bool {
+				lease, err := l.Acquire(t.Context(), "back", lock.Options{})
+				return err == nil && lease.Release(t.Context()) == nil
+			}, patience, time.Millisecond)
+			b.line.Delay(10 * time.Millisecond)
+			crowd(t, l, 40)
+		})
+	}
+}
+
+// More callers than one trip takes along wait for the next, as long as they are
+// willing to wait; the server is well, and nobody is told otherwise.
+func TestCrowdOnASlowLinkIsNoOutage(t *testing.T) {
+	server := redistest.Start(t)
+	proxy := redistest.NewProxy(t, server.Addr())
+	client := redis.NewClient(&redis.Options{Addr: proxy.Addr(), PoolSize: 2})
+	defer client.Close()
+	seen := new(guardtest.Events)
+	l := open(t, client, redislock.WithObserver(seen.Observe), defaultTimeout)
+	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
+	proxy.Delay(60 * time.Millisecond)
+	crowd(t, l, 1000) // eight trips, one at a time: the last wait for longer than a call takes
+	require.Empty(t, seen.All())
+}
+
+// A caller that leaves while it waits for a trip takes nobody with it; and a try
+// behind one that waits is answered without waiting as long.
+func TestNoTripIsNobodyElsesBusiness(t *testing.T) {
+	server := redistest.Start(t)
+	proxy := redistest.NewProxy(t, server.Addr())
+	client := redis.NewClient(&redis.Options{Addr: proxy.Addr(), PoolSize: 1})
+	defer client.Close()
+	l := open(t, client, defaultTimeout)
+	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
+	proxy.Delay(100 * time.Millisecond)
+	var all sync.WaitGroup
+	for i := range 1500 { // one trip at a time takes 128 along: more than two seconds
+		all.Go(func() {
+			lease, err := l.Acquire(t.Context(), fmt.Sprint("other", i), lock.Options{Wait: patience})
+			if assert.NoError(t, err) {
+				assert.NoError(t, lease.Release(t.Context()))
+			}
+		})
+	}
+	gone := errors.New("gone")
+	leaver, leave := context.WithCancelCause(t.Context())
+	time.AfterFunc(100*time.Millisecond, func() { leave(gone) })
+	_, err := l.Acquire(leaver, "key", lock.Options{Wait: patience})
+	require.ErrorIs(t, err, gone)
+
+	for range 5 {
+		all.Go(func() { // one of them is ahead, and waits for a trip
+			lease, err := l.Acquire(t.Context(), "key", lock.Options{Wait: patience})
+			if assert.NoError(t, err) {
+				assert.NoError(t, lease.Release(t.Context()))
+			}
+		})
+	}
+	for range 5 {
+		all.Go(func() {
+			start := time.Now()
+			lease, err := l.Acquire(t.Context(), "key", lock.Options{})
+			assert.Less(t, time.Since(start), 2*time.Second)
+			if err == nil {
+				assert.NoError(t, lease.Release(t.Context()))
+			}
+		})
+	}
+	all.Wait()
+}
+
+// However many are released at once, those that are held are renewed.
+func TestReleasesDoNotStarveRenewals(t *testing.T) {
+	server := redistest.Start(t)
+	proxy := redistest.NewProxy(t, server.Addr())
+	client := redis.NewClient(&redis.Options{Addr: proxy.Addr(), PoolSize: 2})
+	defer client.Close()
+	l := open(t, client)
+	held := acquire(t, l, "held", lock.Options{TTL: time.Second})
+	leases := make([]lock.Lease, 600)
+	for i := range leases {
+		leases[i] = acquire(t, l, fmt.Sprint("key", i), lock.Options{TTL: longTTL})
+	}
+	proxy.Delay(100 * time.Millisecond)
+	var all sync.WaitGroup
+	for _, lease := range leases { // six trips, one at a time, last for longer than the TTL
+		all.Go(func() { assert.NoError(t, lease.Release(t.Context())) })
+	}
+	all.Wait()
+	require.NoError(t, context.Cause(held.Context()))
+	require.NoError(t, held.Release(t.Context()))
+}
+
+// Requests that have a body wait for a trip as long as others do.
+func TestCrowdOfPosts(t *testing.T) {
+	b := startBackend(t)
+	client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: 2})
+	t.Cleanup(func() { _ = client.Close() })
+	s := serve(t, client, answerDone, middleware.WithWait(patience))
+	s.post("warm").assertServed(t)
+	b.line.Delay(10 * time.Millisecond)
+	var all sync.WaitGroup
+	for i := range 400 { // one trip at a time, of 20 ms, takes 128 along
+		all.Go(func() { s.post(fmt.Sprint(i)).assertServed(t) })
+	}
+	all.Wait()
+	require.Empty(t, s.log.String())
+}
+
+// A crowd waits for the connections, and is no outage.
+func TestCrowdOfRecords(t *testing.T) {
+	server := redistest.Start(t)
+	client := redis.NewClient(&redis.Options{Addr: server.Addr(), PoolSize: 10})
+	t.Cleanup(func() { _ = client.Close() })
+	seen := new(guardtest.Events)
+	s := open(t, client, redislock.WithObserver(seen.Observe)).Records()
+	id := func(i int) records.ID { return records.ID{Key: "key", Name: fmt.Sprint(i % 100)} }
+	for i := range 100 {
+		write(t, s, id(i), strings.Repeat("x", 1000))
+	}
+	var all sync.WaitGroup
+	for i := range 5000 {
+		all.Go(func() {
+			r, err := s.Get(t.Context(), id(i))
+			assert.NoError(t, err)
+			assert.NotNil(t, r)
+		})
+	}
+	all.Wait()
+	require.Empty(t, guardtest.Of[lock.BackendFailed](seen))
+}
+
+// A crowd waits for the connections, and is no outage.
+func TestCrowdOfReservations(t *testing.T) {
+	server := redistest.Start(t)
+	client := redis.NewClient(&redis.Options{Addr: server.Addr(), PoolSize: 10})
+	t.Cleanup(func() { _ = client.Close() })
+	seen := new(guardtest.Events)
+	s := open(t, client, redislock.WithObserver(seen.Observe)).Reservations()
+	var all sync.WaitGroup
+	for i := range 1000 {
+		all.Go(func() {
+			subject, r := fmt.Sprint("subject", i%100), reservationOf(1, manyTokens, manySlots)
+			_, err := s.Reserve(t.Context(), subject, r)
+			assert.NoError(t, err)
+			assert.NoError(t, s.Settle(t.Context(), subject, r.ID, 2))
+		})
+	}
+	all.Wait()
+	require.Empty(t, guardtest.Of[lock.BackendFailed](seen))
+	for i := range 100 {
+		tokens, slots := spent(t, s, fmt.Sprint("subject", i))
+		require.EqualValues(t, 20, tokens)
+		require.Zero(t, slots)
+	}
+}
+
+// Who waits in vain for a connection that a crowd uses has met no outage.
+func TestStoresInACrowd(t *testing.T) {
+	line := redistest.NewProxy(t, redistest.Start(t).Addr())
+	client := redis.NewClient(&redis.Options{Addr: line.Addr(), PoolSize: 1})
+	t.Cleanup(func() { _ = client.Close() })
+	l := open(t, client, defaultTimeout)
+	s, looks := l.Reservations(), l.Records()
+	reserve(t, s, "subject", reservationOf(1, manyTokens))
+	_, err := looks.Get(t.Context(), record)
+	require.NoError(t, err)
+	line.Delay(100 * time.Millisecond)
+	for name, ask := range map[string]func() error{
+		"reserve": func() error {
+			_, err := s.Reserve(t.Context(), "subject", reservationOf(1, manyTokens))
+			return err
+		},
+		"look": func() error { _, err := looks.Get(t.Context(), record); return err },
+	} {
+		errs := make(chan error, 500) // more than are taken along in 0.8 s
+		for range cap(errs) {
+			go func() { errs <- ask() }()
+		}
+		short := 0
+		for range cap(errs) {
+			if err := receive(t, errs); err != nil {
+				require.ErrorIs(t, err, lock.ErrBusy, name)
+				require.NotErrorIs(t, err, lock.ErrUnavailable, name)
+				short++
+			}
+		}
+		require.Positive(t, short, name)
+	}
+}
+
+func TestManyLeasesAreRenewed(t *testing.T) {
+	server := redistest.Start(t)
+	l := open(t, server.Client())
+	leases := make([]lock.Lease, 1000)
+	for i := range leases {
+		leases[i] = acquire(t, l, fmt.Sprint("key", i), lock.Options{TTL: 2 * time.Second})
+	}
+	for held := time.NewTimer(5 * time.Second); ; {
+		select {
+		case <-held.C:
+			for _, lease := range leases {
+				require.NoError(t, lease.Context().Err(), lease.Key())
+				require.NoError(t, lease.Release(t.Context()))
+			}
+			require.Empty(t, server.Keys("*:lock"))
+			return
+		case <-leases[0].Context().Done():
+			require.NoError(t, context.Cause(leases[0].Context()))
+		}
+	}
+}
+
+// A crowd that meets an outage does not dial for each of its callers, and does not come
+// back all at once.
+func TestOutageIsNoHerd(t *testing.T) {
+	t.Parallel()
+	for _, outage := range []failure{
+		refused,
+		{"accepted and closed", killed.begin, killed.over}, // by the proxy
+	} {
+		t.Run(outage.name, func(t *testing.T) {
+			b := startBackend(t)
+			var dials atomic.Int32
+			client := redis.NewClient(&redis.Options{Addr: b.line.Addr(), PoolSize: 10, Dialer: func(ctx context.Context, network, addr string) (net.Conn, error) {
+				dials.Add(1)
+				return new(net.Dialer).DialContext(ctx, network, addr)
+			}})
+			t.Cleanup(func() { _ = client.Close() })
+			l := open(t, client, defaultTimeout)
+			require.Eventually(t, func() bool { return tryFree(t, l) }, patience, time.Millisecond)
+
+			outage.begin(t, b)
+			requireOutage(t, l)
+			dials.Store(0)
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			var served, denied atomic.Int32
+			var all sync.WaitGroup
+			for i := range 200 {
+				all.Go(func() {
+					for ctx.Err() == nil {
+						lease, err := l.Acquire(ctx, fmt.Sprint(i), lock.Options{TTL: outageTTL, Wait: patience})
+						switch {
+						case err == nil:
+							served.Add(1)
+							assert.NoError(t, lease.Release(ctx))
+						case ctx.Err() == nil:
+							denied.Add(1)
+							assert.ErrorIs(t, err, lock.ErrUnavailable)
+						}
+						pause(10 * time.Millisecond)
+					}
+				})
+			}
+			pause(2 * time.Second)
+			require.Greater(t, denied.Load(), int32(1000))
+			require.Less(t, dials.Load(), int32(100), "in two seconds of probes")
+
+			dials.Store(0)
+			outage.over(t, b)
+			require.Eventually(t, func() bool { return served.Load() > 200 }, patience, time.Millisecond)
+			require.Less(t, dials.Load(), int32(40), "as many as there may be")
+			cancel()
+			all.Wait()
+		})
+	}
+}
