@@ -2,24 +2,21 @@ package middleware
 
 import (
 	"bytes"
-	"mime"
 	"net/http"
+
+	"github.com/reqlock/reqlock/internal/modelapi"
 )
 
-// writeErrorEvent calls sendErrorEvent if the response is an uncompressed event stream.
-func (g *Guard) writeErrorEvent(w http.ResponseWriter, r *http.Request, d Denial) {
-	kind, _, _ := mime.ParseMediaType(w.Header().Get("Content-Type"))
-	if kind == "text/event-stream" && w.Header().Get("Content-Encoding") == "" {
-		g.sendErrorEvent(w, r, d)
+// writeErrorEvent reports d to the client of an event stream. Unless the stream's API has its own
+// format for errors, the event's data is the body that the [DenyFunc] writes.
+func (g *Guard) writeErrorEvent(w http.ResponseWriter, r *http.Request, f modelapi.Format, d Denial) {
+	if !f.AcceptsEvents() {
+		return
 	}
-}
-
-// sendErrorEvent sends an event whose data is the body that the [DenyFunc] writes for d.
-func (g *Guard) sendErrorEvent(w http.ResponseWriter, r *http.Request, d Denial) {
 	denial := &bufferedResponse{header: make(http.Header)}
 	g.deny(denial, r, d)
-	event := append([]byte("event: error\ndata: "), bytes.ReplaceAll(bytes.TrimSpace(denial.body.Bytes()), []byte("\n"), []byte("\ndata: "))...)
-	if _, err := w.Write(append(event, "\n\n"...)); err == nil {
+	failure := modelapi.Failure{Status: d.Status, Reason: string(d.Reason), Message: d.Detail, Body: denial.body.Bytes()}
+	if _, err := w.Write(modelapi.ErrorEvent(f.API, failure)); err == nil {
 		_ = http.NewResponseController(w).Flush()
 	}
 }

@@ -115,6 +115,7 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	if err := req.acquire(o); err != nil {
 		return req.reject(err)
 	}
+	req.shareTap()
 	defer req.awaitQuota()
 	req.startReserve()
 	defer req.store(&out)

@@ -24,6 +24,7 @@ func (req *request) runHandler() outcome {
 	if req.spending != nil {
 		w, r = req.spending.Begin(w, r)
 	}
+	req.preventCompression(r)
 	w, sent := respwriter.Track(w)
 	defer func() {
 		req.r.MultipartForm = r.MultipartForm // net/http removes only the files of its own request

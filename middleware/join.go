@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -32,8 +33,10 @@ func (req *request) join() outcome {
 		out = req.execute(r.Context(), w, attempt, run)
 		return req.leadError(r.Context(), out)
 	}
+	var tap modelapi.Tap // finds the format for a follower's error event
+	client := tap.Wrap(req.client, modelapi.Identify)
 	for {
-		led, err := g.sharer.Share(req.client, req.r, call)
+		led, err := g.sharer.Share(client, req.r, call)
 		denied, _ := errors.AsType[*DeniedError](err)
 		switch {
 		case led && req.lease != nil:
@@ -57,7 +60,7 @@ func (req *request) join() outcome {
 			call.Until = time.Now().Add(max(o.Wait, maxTry))
 			continue
 		}
-		return req.afterFollowing(err)
+		return req.afterFollowing(err, tap.Format())
 	}
 }
 
@@ -80,16 +83,16 @@ func (req *request) leadError(ctx context.Context, out outcome) error {
 }
 
 // afterFollowing handles the result of Share for a request that has not held the lock.
-func (req *request) afterFollowing(err error) outcome {
+func (req *request) afterFollowing(err error, format modelapi.Format) outcome {
 	g, ctx := req.guard, req.r.Context()
 	switch {
 	case err == nil, errors.Is(err, ErrBrokenOff):
 		req.observe(ctx, lock.Joined{Key: req.key, Took: req.elapsed(), Err: err})
 		// In both cases the handler cannot report the failure to this client.
 		if errors.Is(err, ErrLeaderLost) || errors.Is(err, ErrNotShared) {
-			g.writeErrorEvent(req.client, req.view(ctx), newDenial(Lost, 0, err))
+			g.writeErrorEvent(req.client, req.view(ctx), format, newDenial(Lost, 0, err))
 		} else if err != nil && ctx.Err() != nil && !clientLeft(ctx) {
-			g.writeErrorEvent(req.client, req.view(ctx), req.denialFor(context.Cause(ctx)))
+			g.writeErrorEvent(req.client, req.view(ctx), format, req.denialFor(context.Cause(ctx)))
 		}
 		return outcome{partial: err != nil}
 	case errors.Is(err, ErrNotShared), errors.Is(err, ErrNotStarted):

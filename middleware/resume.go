@@ -9,6 +9,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/detach"
+	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/respwriter"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -63,15 +64,17 @@ func (req *request) resume() outcome {
 	if err := req.identifyStream(); err != nil {
 		return req.reject(err)
 	}
-	streamed, err := g.resumer.Resume(req.client, req.r, req.stream.Stream)
+	var tap modelapi.Tap
+	w := tap.Wrap(req.client, modelapi.Identify)
+	streamed, err := g.resumer.Resume(w, req.r, req.stream.Stream)
 	for !(streamed && err != nil) && req.outageWait.Again(ctx, outage.ReadLog, err) {
-		streamed, err = g.resumer.Resume(req.client, req.r, req.stream.Stream)
+		streamed, err = g.resumer.Resume(w, req.r, req.stream.Stream)
 	}
 	switch {
 	case streamed:
 		req.observe(ctx, lock.Joined{Key: req.key, Took: req.elapsed(), Err: err})
 		if err != nil && !clientLeft(ctx) {
-			g.sendErrorEvent(req.client, req.r, req.denialFor(err))
+			g.writeErrorEvent(req.client, req.r, tap.Format(), req.denialFor(err))
 		}
 		return outcome{partial: err != nil}
 	case err != nil:
@@ -94,6 +97,7 @@ func (req *request) openLog(ctx context.Context) error {
 	}
 	client := req.client
 	run, shared := req.run.(resumableRun)
+	s.Request = req.r
 	s.Unblock = func() {
 		respwriter.FailWrites(client)
 		if shared {
@@ -126,6 +130,8 @@ func (req *request) openLog(ctx context.Context) error {
 // logged reports whether openLog has succeeded.
 func (req *request) logged() bool { return req.stream != nil && req.stream.log != nil }
 
+var logLimit = degrade.Problem{Feature: degrade.Resume, Cause: "limit", Message: "a limit of the log is too low"}
+
 // endLog ends the log with the handler's result.
 func (req *request) endLog(out *outcome) {
 	if !req.logged() {
@@ -140,7 +146,7 @@ func (req *request) endLog(out *outcome) {
 		cause = deny(cmp.Or(reasonFor(stopped), Interrupted), "", req.cause)
 	}
 	if err := req.stream.log.End(cause); err != nil {
-		req.guard.observer(req.ctx, lock.Degraded{Err: err})
+		req.guard.problems.Report(req.ctx, logLimit, err)
 	}
 	out.partial = out.partial || req.stream.writer.Unsent()
 }

@@ -50,6 +50,10 @@ type Stream struct {
 	Caller string
 	TTL    time.Duration // TTL of the lease
 
+	// Request is the request that starts the stream. It is set only for Open, which must not
+	// change it or read its body.
+	Request *http.Request
+
 	// Unblock ends a write of the handler that waits for stalled clients. It is set only for
 	// Open, and may be called only during such a write.
 	Unblock func()

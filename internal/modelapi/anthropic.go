@@ -48,16 +48,16 @@ type anthropicEvent struct {
 	output    content
 	usage     usage
 
-	iteration struct { // current element of usage.iterations
-		compaction bool
-		usage      usage
-	}
+	// usage.iterations lists the model calls of one message. The top-level counts omit some of
+	// them, such as compactions and the calls of an advisor.
+	iteration, iterations usage // current element, and sum of the elements
+	listsMessage          bool  // the elements include the top-level counts
 }
 
 func (e *anthropicEvent) reset() { *e = anthropicEvent{} }
 
 func (e *anthropicEvent) collect(v value) {
-	path := bytes.TrimPrefix(v.Path, []byte(".message")) // message_start wraps a message
+	path, _ := cutPath(v.Path, ".message") // message_start wraps a message
 	switch string(path) {
 	case ".content":
 		e.hasBlocks = v.isArray()
@@ -65,23 +65,27 @@ func (e *anthropicEvent) collect(v value) {
 	case ".content_block.text", ".content_block.name", ".delta":
 		e.output.add(v.content)
 	case ".usage.iterations.#.type":
-		e.iteration.compaction = v.is("compaction")
+		e.listsMessage = e.listsMessage || v.is("message") || v.is("fallback_message")
 	case ".usage.iterations.#":
-		if e.iteration.compaction { // the top-level counts exclude compaction
-			n, _ := e.iteration.usage.totalTokens()
-			e.usage.otherInput = counter{min(e.usage.otherInput.n+n, maxReported), true}
-		}
-		e.iteration.compaction, e.iteration.usage = false, usage{}
+		e.addIteration(&e.iteration)
+		e.iteration = usage{}
 	default:
-		if name, ok := bytes.CutPrefix(path, []byte(".usage.iterations.#.")); ok {
-			readAnthropicCount(&e.iteration.usage, name, v)
-		} else if name, ok := bytes.CutPrefix(path, []byte(".usage.")); ok {
-			readAnthropicCount(&e.usage, name, v)
+		if name, ok := cutPath(path, ".usage.iterations.#."); ok {
+			e.iteration.readAnthropic(name, v)
+		} else if name, ok := cutPath(path, ".usage."); ok {
+			e.usage.readAnthropic(name, v)
 		}
 	}
 }
 
-func readAnthropicCount(u *usage, name []byte, v value) {
+func (e *anthropicEvent) addIteration(u *usage) {
+	e.iterations.input.add(u.input)
+	e.iterations.cacheRead.add(u.cacheRead)
+	e.iterations.cacheWrite.add(u.cacheWrite)
+	e.iterations.output.add(u.output)
+}
+
+func (u *usage) readAnthropic(name []byte, v value) {
 	switch string(name) {
 	case "input_tokens": // excludes cached tokens
 		u.input.read(v)
@@ -110,6 +114,10 @@ func (e *anthropicEvent) apply(env *envelope, p *progress) bool {
 		return false
 	}
 	p.addOutput(e.output)
-	p.report(&e.usage)
+	if !e.listsMessage {
+		e.addIteration(&e.usage)
+	}
+	e.iterations.cacheIsExtra = true
+	p.report(&e.iterations)
 	return true
 }

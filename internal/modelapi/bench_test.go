@@ -46,9 +46,9 @@ func BenchmarkStream(b *testing.B) {
 		b.Run(bench.name, func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
-				w, r := modelapi.Wrap(discard{header}, bench.strip)
+				w, r := wrap(discard{header}, bench.strip)
 				run(w)
-				if u := r.End(); u.Tokens(prompt) != 21 {
+				if u := r.End(); u.Usage(prompt).Total() != 21 {
 					b.Fatal(u)
 				}
 			}
@@ -62,9 +62,9 @@ func imageEvent(size int) string {
 }
 
 func readTokens(contentType string, body []byte) int64 {
-	w, tap := modelapi.Wrap(discard{http.Header{"Content-Type": {contentType}}}, true)
+	w, tap := wrap(discard{http.Header{"Content-Type": {contentType}}}, true)
 	_, _ = w.Write(body)
-	return tap.End().Tokens(prompt)
+	return tap.End().Usage(prompt).Total()
 }
 
 // B/op must be the same for both sizes.

@@ -3,33 +3,9 @@ package modelapi
 import (
 	"bytes"
 	"errors"
-	"io"
-	"strings"
 
 	"github.com/reqlock/reqlock/internal/jsonscan"
 )
-
-// A Reader reads the body of a response. The result does not depend on how the body is split
-// across writes, and the memory does not depend on its size.
-type Reader interface {
-	io.Writer
-	// End must be called once, after the last Write.
-	End() Result
-}
-
-// NewReader returns a Reader for an uncompressed response, or nil if no model API uses
-// contentType. The Reader for server-sent events is a [*Stream].
-func NewReader(contentType string) Reader {
-	mediaType, _, _ := strings.Cut(contentType, ";")
-	switch mediaType = strings.ToLower(strings.TrimSpace(mediaType)); {
-	case mediaType == "text/event-stream":
-		return new(Stream)
-	case mediaType == "", mediaType == "text/plain", strings.HasSuffix(mediaType, "json"):
-		return new(jsonBody) // net/http labels JSON as plain text if the handler sets no type
-	default:
-		return nil
-	}
-}
 
 // A jsonBody reads JSON objects, or the array of chunks that Gemini streams without alt=sse.
 type jsonBody struct {
@@ -37,6 +13,7 @@ type jsonBody struct {
 	decoder decoder
 	element jsonscan.Value // current value, relative to its array element
 	isArray bool
+	isLines bool // the Content-Type declares a stream
 	foreign bool // the body belongs to no model API
 }
 
@@ -64,21 +41,22 @@ func (b *jsonBody) Visit(v *jsonscan.Value) {
 	}
 	d.applyEvent(b.isArray)
 	if b.isArray {
-		b.foreign = d.api != &d.gemini && (d.api != nil || !d.known)
+		b.foreign = d.api != Gemini && (d.api != UnknownAPI || !d.known)
 	} else {
 		b.foreign = !d.known && v.Kind != jsonscan.Object
 	}
 }
 
-func (b *jsonBody) End() Result {
+func (b *jsonBody) end() Result {
 	d := &b.decoder
 	err := b.scanner.End()
 	switch {
-	case b.foreign, !d.known, b.isArray && d.api == nil:
+	case b.foreign, !d.known && !b.isLines, b.isArray && d.api == UnknownAPI:
 		return Result{Complete: true}
-	case b.isArray:
+	case !d.known:
+		return d.result(true, false)
+	case b.isArray, d.api == Ollama:
 		return d.streamResult(err != nil)
 	}
-	complete := !d.failed && !errors.Is(err, jsonscan.ErrTruncated)
-	return Result{Known: true, Complete: complete, Failed: d.failed, final: err == nil, tally: d.tally}
+	return d.result(!d.failed && !errors.Is(err, jsonscan.ErrTruncated), err == nil)
 }

@@ -65,6 +65,7 @@ func (q *requestReader) acceptsStreamOptions(r *http.Request) bool {
 // A chatEvent is a chunk or a whole body. It also supplies the usage of unknown APIs, because
 // many of them report usage in the same way.
 type chatEvent struct {
+	id         []byte
 	recognised bool
 	embedding  bool
 	noChoices  bool // "choices" is empty or null
@@ -74,7 +75,7 @@ type chatEvent struct {
 	usage      usage
 }
 
-func (e *chatEvent) reset() { *e = chatEvent{choices: e.choices.emptied()} }
+func (e *chatEvent) reset() { *e = chatEvent{id: e.id[:0], choices: e.choices.emptied()} }
 
 func (e *chatEvent) collect(v value) {
 	switch string(v.Path) {
@@ -96,17 +97,22 @@ func (e *chatEvent) collect(v value) {
 		e.embedding = e.embedding || v.is("embedding")
 	case ".usage":
 		e.hasUsage = v.isObject()
-	case ".usage.prompt_tokens", ".usage.input_tokens": // includes cached tokens
-		e.usage.input.read(v)
-	case ".usage.completion_tokens", ".usage.output_tokens": // includes reasoning tokens
-		e.usage.output.read(v)
-	case ".usage.total_tokens":
-		e.usage.total.read(v)
+	case ".id":
+		e.id = append(e.id[:0], v.Text...)
+	default:
+		path, _ := cutPath(v.Path, ".x_groq")
+		if name, ok := cutPath(path, ".usage."); ok {
+			e.usage.readOpenAI(name, v)
+		}
 	}
 }
 
-func (e *chatEvent) apply(_ *envelope, p *progress) bool {
+func (e *chatEvent) apply(env *envelope, p *progress) bool {
+	if e.recognised && !env.streamed {
+		p.id = string(e.id)
+	}
 	p.report(&e.usage)
+	p.endsInUsage = e.usage.totalTokens() > 0
 	p.known = p.known || e.embedding
 	p.usageOnly = e.noChoices && e.hasUsage
 	if e.recognised {

@@ -1,6 +1,11 @@
 package modelapi
 
-import "github.com/reqlock/reqlock/internal/jsonscan"
+import (
+	"bytes"
+	"cmp"
+
+	"github.com/reqlock/reqlock/internal/jsonscan"
+)
 
 // An eventReader reads the events of one API. A body that is not streamed counts as one event.
 // JSON members can come in any order, so a reader first collects them and then interprets them.
@@ -21,12 +26,15 @@ type envelope struct {
 	errorObject bool
 	errorText   bool
 	hasCode     bool
+	namedError  bool  // the name of the server-sent event is "error"
+	text        int64 // bytes in the members that are known to hold text
+	longest     int64 // bytes in the longest other string; only set while the API is unknown
 }
 
 func (e *envelope) collect(v value) {
 	switch string(v.Path) {
 	case "":
-		e.members = v.Len
+		e.members, e.text = v.Len, v.content.bytes
 	case ".type":
 		e.eventType = append(e.eventType[:0], v.Text...)
 	case ".error":
@@ -36,23 +44,63 @@ func (e *envelope) collect(v value) {
 	}
 }
 
+// collectUnknown looks for the text of an event whose member names are unknown.
+func (e *envelope) collectUnknown(v value) {
+	if v.Kind != jsonscan.String || v.Len <= e.longest {
+		return
+	}
+	switch string(v.Name) {
+	case "type", "event", "role", "model", "time", "timestamp", "created_at":
+	default:
+		if !bytes.EqualFold(v.Name[max(len(v.Name)-2, 0):], []byte("id")) {
+			e.longest = v.Len
+		}
+	}
+}
+
+// unknownOutput estimates the output in an event of an unknown API. A long string under an
+// unknown name can be an encoded image, so it counts no more than an image.
+func (e *envelope) unknownOutput() content {
+	if e.text == 0 && TextTokens(e.longest) > MediaTokens {
+		return content{tokens: MediaTokens}
+	}
+	return content{bytes: cmp.Or(e.text, e.longest, 1)}
+}
+
 // A decoder offers events to every API's reader until one reader recognises its API.
 type decoder struct {
 	progress
 	meter    meter
 	envelope envelope
-	api      eventReader // nil until the API is recognised
 	events   int64
+
+	// These fields matter only while the API is unknown.
+	unknown     generated
+	onlyStart   bool // the only event so far has the type "start"
+	endsInError bool // the latest event has the name "error"
 
 	responses responsesEvent
 	anthropic anthropicEvent
 	gemini    geminiEvent
+	vercel    vercelEvent
+	ollama    ollamaEvent
 	chat      chatEvent
+	active    eventReader // nil until the API is recognised
 }
 
-// readers lists chat last, because it also takes the usage of unknown APIs.
-func (d *decoder) readers() [4]eventReader {
-	return [...]eventReader{&d.responses, &d.anthropic, &d.gemini, &d.chat}
+// readers returns the reader of each [API], starting with Responses.
+func (d *decoder) readers() [Chat]eventReader {
+	return [...]eventReader{&d.responses, &d.anthropic, &d.gemini, &d.vercel, &d.ollama, &d.chat}
+}
+
+func (d *decoder) setAPI(api API) { d.api, d.active, d.known = api, d.readers()[api-Responses], true }
+
+// likelyAPI also uses evidence that is too weak to decide about a charge.
+func (d *decoder) likelyAPI() API {
+	if d.api == UnknownAPI && d.onlyStart {
+		return Vercel
+	}
+	return d.api
 }
 
 // Visit implements [jsonscan.Visitor].
@@ -61,10 +109,11 @@ func (d *decoder) Visit(scanned *jsonscan.Value) {
 	if v.Depth <= 1 {
 		d.envelope.collect(v)
 	}
-	if d.api != nil {
-		d.api.collect(v)
+	if d.active != nil {
+		d.active.collect(v)
 		return
 	}
+	d.envelope.collectUnknown(v)
 	for _, reader := range d.readers() {
 		reader.collect(v)
 	}
@@ -73,23 +122,39 @@ func (d *decoder) Visit(scanned *jsonscan.Value) {
 // applyEvent interprets the values that were collected since the previous event.
 func (d *decoder) applyEvent(streamed bool) {
 	d.envelope.streamed = streamed
-	if d.api != nil {
-		d.api.apply(&d.envelope, &d.progress)
-	} else {
-		d.recognise()
+	if d.active != nil {
+		d.active.apply(&d.envelope, &d.progress)
+	} else if !d.recognise() {
+		d.applyUnknown()
 	}
 	d.failed = d.failed || streamed && d.isError()
 	d.events++
 	d.resetEvent()
 }
 
-func (d *decoder) recognise() {
-	for _, reader := range d.readers() {
+func (d *decoder) recognise() bool {
+	for i, reader := range d.readers() {
 		if reader.apply(&d.envelope, &d.progress) {
-			d.api, d.known = reader, true
-			return
+			d.setAPI(Responses + API(i))
+			return true
 		}
 	}
+	return false
+}
+
+func (d *decoder) applyUnknown() {
+	e := &d.envelope
+	d.onlyStart = d.events == 0 && string(e.eventType) == "start"
+	d.endsInError = e.namedError
+	if !d.endsInError && !d.isError() && !d.endsInUsage && !d.chat.embedding {
+		d.unknown.addOutput(e.unknownOutput())
+	}
+}
+
+// applyDone handles the event [DONE]. Gateways append it to the streams of other APIs too, where
+// it proves nothing.
+func (d *decoder) applyDone() {
+	d.done = d.done || d.api == UnknownAPI || d.api == Chat || d.api == Vercel
 }
 
 // isError reports whether the current event means that the stream has failed. The rule for an
@@ -97,16 +162,16 @@ func (d *decoder) recognise() {
 func (d *decoder) isError() bool {
 	e := &d.envelope
 	typed := string(e.eventType) == "error"
-	if d.api != nil {
-		return e.errorObject || e.errorText || typed
+	if d.api != UnknownAPI {
+		return e.errorObject || e.errorText || typed || e.namedError
 	}
 	return e.errorObject || e.errorText && e.members == 1 || typed && e.hasCode && d.events == 0
 }
 
 func (d *decoder) resetEvent() {
 	d.envelope = envelope{eventType: d.envelope.eventType[:0]}
-	if d.api != nil {
-		d.api.reset()
+	if d.active != nil {
+		d.active.reset()
 		return
 	}
 	for _, reader := range d.readers() {
@@ -116,12 +181,22 @@ func (d *decoder) resetEvent() {
 
 // streamResult describes a stream. truncated reports that the stream stopped inside an event.
 func (d *decoder) streamResult(truncated bool) Result {
-	finished := (d.done || d.canEnd) && d.allFinished()
-	return Result{
-		Known:    d.known,
-		Complete: !d.failed && !truncated && (d.api == nil || finished),
-		Failed:   d.failed,
-		final:    d.done || finished,
-		tally:    d.tally,
+	if d.api == UnknownAPI {
+		d.failed = d.failed || d.endsInError
+		return d.result(!d.failed && !truncated, d.done || d.usage.isWhole())
 	}
+	// Some providers send no finish_reason.
+	finished := (d.done || d.canEnd) && d.allFinished() || d.done && d.endsInUsage
+	return d.result(!d.failed && !truncated && finished, d.done || finished)
+}
+
+func (d *decoder) result(complete, final bool) Result {
+	r := Result{
+		Known: d.known, Complete: complete, Failed: d.failed, Pending: d.background && !d.done && !d.failed,
+		api: d.api, id: d.id, final: final, tally: d.tally,
+	}
+	if d.api == UnknownAPI && !r.HasOutput() {
+		r.tally.generated = d.unknown
+	}
+	return r
 }

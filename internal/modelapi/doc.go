@@ -1,11 +1,12 @@
-// Package modelapi reads the requests and responses of model APIs. It answers four questions:
+// Package modelapi reads the requests and responses of model APIs. It answers five questions:
 //
 //   - How many tokens should a request reserve? See [ReadRequest].
 //   - Must the request change so that the response reports usage? See [Request.WithUsage].
-//   - How many tokens did the response use? See [Result.Tokens].
+//   - Can the response be read, and which format does it have? See [Tap.Format].
+//   - How many tokens did the response use? See [Result.Usage].
 //   - Is the response complete? See [Result].
 //
-// Each API has one file: chat.go, responses.go, anthropic.go and gemini.go. The code in these
+// Each API has one file, such as chat.go or gemini.go. The code in these
 // files selects JSON values by path while the bytes pass, so no body or event is buffered.
 // docs/models.md describes the rules for users.
 package modelapi

@@ -46,8 +46,10 @@ func (e *geminiEvent) collect(v value) {
 		e.recognised, e.blocked = true, number > 0 || v.hasText()
 	case ".usageMetadata.promptTokenCount": // includes cached tokens
 		e.usage.input.read(v)
+	case ".usageMetadata.cachedContentTokenCount":
+		e.usage.cacheRead.read(v)
 	case ".usageMetadata.toolUsePromptTokenCount":
-		e.usage.otherInput.read(v)
+		e.usage.toolInput.read(v)
 	case ".usageMetadata.candidatesTokenCount": // excludes thoughts
 		e.usage.output.read(v)
 	case ".usageMetadata.thoughtsTokenCount":

@@ -1,53 +1,60 @@
 package modelapi
 
-// A Result describes a response that has ended.
-type Result struct {
-	// Known reports that the response belongs to a known API or reports usage.
-	Known bool
-	// Complete reports that nothing shows the response to be truncated or failed. It is normally
-	// true for an unknown response.
-	Complete bool
-	// Failed reports an error event in a stream, or a body with the status "failed".
-	Failed bool
+import "cmp"
 
-	final bool // no later usage is missing
-	tally tally
+// generated is the output that was seen in a response.
+type generated struct {
+	output content
+	pieces int64 // non-empty pieces of output, each of which has at least one token
 }
 
-// Tokens returns the tokens that a Known response used. If the response did not report its final
-// usage, Tokens estimates the missing part. prompt is the estimate for the input.
-func (r Result) Tokens(prompt int64) int64 { return r.tally.tokens(prompt, r.final) }
+func (g *generated) addOutput(c content) {
+	if c != (content{}) {
+		g.output.add(c)
+		g.pieces++
+	}
+}
 
 // A tally counts the tokens of a response.
 type tally struct {
+	generated
 	usage   usage
-	output  content
-	pieces  int64 // non-empty pieces of output, each of which has at least one token
-	earlier int64 // tokens of earlier responses in the same stream
+	earlier Usage // tokens of earlier responses in the same stream
 }
 
-func (t *tally) tokens(prompt int64, final bool) int64 {
-	total, whole := t.usage.totalTokens()
-	if whole && final {
-		return t.earlier + total
+// sum implements [Result.Usage].
+func (t *tally) sum(prompt int64, final bool) Usage {
+	u := &t.usage
+	total, input := u.totalTokens(), cmp.Or(u.inputTokens(), prompt)
+	// A handler that encodes an SDK's structs sends zeros for the counts that it does not have.
+	if !final || !u.isWhole() || total == 0 && t.pieces > 0 {
+		total = max(total, input+max(u.outputTokens(), t.output.estimate(), t.pieces))
 	}
-	if input := t.usage.inputTokens(); input > 0 {
-		prompt = input
+	input = min(input, max(total-u.outputTokens(), 0))
+	read := min(u.cacheRead.n, input)
+	written := min(u.cacheWrite.n, input-read)
+	return Usage{
+		Input:      min(t.earlier.Input+input-read-written, maxReported),
+		CacheRead:  min(t.earlier.CacheRead+read, maxReported),
+		CacheWrite: min(t.earlier.CacheWrite+written, maxReported),
+		Output:     min(t.earlier.Output+total-input, maxReported),
 	}
-	output := max(t.usage.outputTokens(), t.output.estimate(), t.pieces)
-	return t.earlier + max(total, prompt+output)
 }
 
 // progress is the state of a response after the events so far.
 type progress struct {
 	tally
-	known     bool
-	failed    bool
-	done      bool           // the API's end marker has arrived
-	needsDone bool           // the stream continued after [DONE], so it needs another one
-	canEnd    bool           // the stream needs no end marker if every choice has finished
-	finished  map[int64]bool // by the index of the choice
-	usageOnly bool           // the last event was the chunk that include_usage adds
+	api         API
+	id          string // see Result
+	background  bool   // the model continues without the client
+	known       bool
+	failed      bool
+	done        bool           // the API's end marker has arrived
+	needsDone   bool           // the stream continued after [DONE], so it needs another one
+	canEnd      bool           // the stream needs no end marker if every choice has finished
+	finished    map[int64]bool // by the index of the choice
+	usageOnly   bool           // the last event was the chunk that include_usage adds
+	endsInUsage bool           // the last chunk reported tokens
 }
 
 func (p *progress) report(u *usage) {
@@ -57,18 +64,11 @@ func (p *progress) report(u *usage) {
 	}
 }
 
-func (p *progress) addOutput(c content) {
-	if c != (content{}) {
-		p.output.add(c)
-		p.pieces++
-	}
-}
-
 // beginResponse handles a start event. A handler that runs tools can relay several responses
 // in one stream, and each of them reports its own usage.
 func (p *progress) beginResponse() {
 	if p.done {
-		p.tally, p.done = tally{earlier: min(p.tokens(0, true), maxReported)}, false
+		p.tally, p.done = tally{earlier: p.sum(0, true)}, false
 	}
 }
 

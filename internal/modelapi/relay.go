@@ -12,7 +12,7 @@ const maxHeld = 64 << 10
 // A Relay is a [Stream] that also forwards the events, byte for byte. It holds each event back
 // until the event has ended. An event of more than 64 KiB is forwarded while it arrives.
 type Relay struct {
-	Stream
+	*Stream
 
 	// HideUsage drops the chunk that stream_options.include_usage adds to a stream.
 	HideUsage bool
@@ -26,7 +26,7 @@ type Relay struct {
 }
 
 // NewRelay returns a Relay that forwards to dst.
-func NewRelay(dst io.Writer) *Relay { return &Relay{dst: dst} }
+func NewRelay(dst io.Writer) *Relay { return &Relay{Stream: new(Stream), dst: dst} }
 
 // Write reads p and forwards the events that p completes. After an error of the destination,
 // Write returns that error but still reads p, because p can contain the usage.

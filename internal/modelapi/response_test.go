@@ -79,7 +79,9 @@ var responses = []struct {
 	{"only output", jsonType, chatBody(`{"output_tokens":40}`), prompt + 40},
 	{"total wins", jsonType, chatBody(`{"prompt_tokens":3,"completion_tokens":4,"total_tokens":9}`), 9},
 	{"gateway repeats cached tokens", jsonType, chatBody(`{"prompt_tokens":30,"cache_read_input_tokens":20,"completion_tokens":4}`), 34},
-	{"zero", jsonType, chatBody(`{"total_tokens":0}`), 0},
+	{"zero with output", jsonType, chatBody(`{"total_tokens":0}`), prompt + 1},
+	{"zero without output", jsonType, `{"choices":[],"usage":{"total_tokens":0}}`, 0},
+	{"only the total is zero", jsonType, chatBody(`{"prompt_tokens":3,"completion_tokens":4,"total_tokens":0}`), 7},
 	{"exponent", jsonType, chatBody(`{"total_tokens":1.2e1}`), 12},
 	{"too large", jsonType, chatBody(`{"total_tokens":1e999,"completion_tokens":9223372036854775807}`), prompt + 1},
 	{"not counts", jsonType, chatBody(`{"total_tokens":-1,"prompt_tokens":1.5,"completion_tokens":"12"}`), prompt + 1},
@@ -99,7 +101,7 @@ var responses = []struct {
 // relayed writes body through a Tap in random pieces, or at once if random is nil.
 func relayed(t *testing.T, contentType, body string, hideUsage bool, random *rand.Rand) (modelapi.Result, string) {
 	c := newClient()
-	w, tap := modelapi.Wrap(c, hideUsage)
+	w, tap := wrap(c, hideUsage)
 	w.Header().Set("Content-Type", contentType)
 	for body != "" {
 		n := len(body)
@@ -118,7 +120,7 @@ func TestTokens(t *testing.T) {
 			result, _ := relayed(t, tt.contentType, tt.body, false, nil)
 			require.Equal(t, tt.tokens != unknown, result.Known)
 			if result.Known {
-				require.Equal(t, tt.tokens, result.Tokens(prompt))
+				require.Equal(t, tt.tokens, result.Usage(prompt).Total())
 			}
 		})
 	}
@@ -127,7 +129,7 @@ func TestTokens(t *testing.T) {
 func requireSplitsAgree(t *testing.T, contentType, body string, seed uint64) {
 	random := rand.New(rand.NewPCG(seed, 0))
 	want, withoutUsage := relayed(t, contentType, body, true, nil)
-	require.GreaterOrEqual(t, want.Tokens(prompt), int64(0))
+	require.GreaterOrEqual(t, want.Usage(prompt).Total(), int64(0))
 	for i, wantSent := range []string{body, withoutUsage} {
 		got, sent := relayed(t, contentType, body, i == 1, random)
 		require.Equal(t, want, got, "seed %d", seed)

@@ -1,6 +1,10 @@
 package modelapi
 
-import "bytes"
+import (
+	"bytes"
+
+	"github.com/reqlock/reqlock/internal/jsonscan"
+)
 
 // This file reads OpenAI's Responses API.
 
@@ -23,11 +27,14 @@ type responsesEvent struct {
 	isResponse bool // "object" is "response"
 	numbered   bool // the event has a sequence number or refers to an output item
 	failed     bool
+	running    bool
+	background bool
+	id         []byte
 	output     content
 	usage      usage
 }
 
-func (e *responsesEvent) reset() { *e = responsesEvent{} }
+func (e *responsesEvent) reset() { *e = responsesEvent{id: e.id[:0]} }
 
 func (e *responsesEvent) collect(v value) {
 	switch string(v.Path) {
@@ -36,15 +43,18 @@ func (e *responsesEvent) collect(v value) {
 	case ".sequence_number", ".output_index":
 		e.numbered = true
 	case ".status", ".response.status":
-		e.failed = v.is("failed")
+		e.failed, e.running = v.is("failed"), v.is("queued") || v.is("in_progress")
 	case ".output", ".delta":
 		e.output = v.content
-	case ".usage.input_tokens", ".response.usage.input_tokens": // includes cached tokens
-		e.usage.input.read(v)
-	case ".usage.output_tokens", ".response.usage.output_tokens": // includes reasoning tokens
-		e.usage.output.read(v)
-	case ".usage.total_tokens", ".response.usage.total_tokens":
-		e.usage.total.read(v)
+	case ".id", ".response.id":
+		e.id = append(e.id[:0], v.Text...)
+	case ".response.background":
+		e.background = v.Kind == jsonscan.True
+	default:
+		path, _ := cutPath(v.Path, ".response")
+		if name, ok := cutPath(path, ".usage."); ok {
+			e.usage.readOpenAI(name, v)
+		}
 	}
 }
 
@@ -52,7 +62,7 @@ func (e *responsesEvent) apply(env *envelope, p *progress) bool {
 	if e.isResponse && !env.streamed {
 		p.addOutput(e.output)
 		p.report(&e.usage)
-		p.failed = e.failed
+		p.id, p.failed, p.background = string(e.id), e.failed, e.running
 		return true
 	}
 	name, ok := bytes.CutPrefix(env.eventType, []byte("response."))
@@ -63,6 +73,7 @@ func (e *responsesEvent) apply(env *envelope, p *progress) bool {
 	switch string(name) {
 	case "created":
 		p.beginResponse()
+		p.id, p.background = string(e.id), e.background
 	case "completed", "incomplete", "done": // incomplete: a token limit or filter ended the answer
 		p.done, p.failed = true, p.failed || e.failed
 	case "failed":

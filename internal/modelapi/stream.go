@@ -12,11 +12,15 @@ const whitespace = " \t\r\n"
 // A Stream reads a response of server-sent events. The zero value is ready to use. A Stream
 // must not be copied after its first use.
 type Stream struct {
-	parser  sse.Parser
-	scanner jsonscan.Scanner
-	decoder decoder
-	head    [16]byte // start of the current event's data, without leading whitespace
-	headLen int
+	parser    sse.Parser
+	scanner   jsonscan.Scanner
+	decoder   decoder
+	head      [16]byte // start of the current event's data, without leading whitespace
+	headLen   int
+	dataLen   int64                // size of the current event's data
+	name      [len(" error ")]byte // start of the current event's name
+	nameLen   int
+	hasEvents bool
 }
 
 // Write reads the next bytes of the stream. It never fails.
@@ -26,6 +30,23 @@ func (s *Stream) Write(p []byte) (int, error) {
 	}
 	return len(p), nil
 }
+
+// maxUnidentified is the number of events after which identify gives up.
+const maxUnidentified = 16
+
+// identify is like Write, but stops when more events will not change the API. It reports whether
+// it has stopped.
+func (s *Stream) identify(p []byte) bool {
+	for d := &s.decoder; d.api == UnknownAPI && d.events < maxUnidentified; p = p[s.next(p).Len:] {
+		if len(p) == 0 {
+			return false
+		}
+	}
+	return true
+}
+
+// isEmpty reports whether the stream has had nothing except comments so far.
+func (s *Stream) isEmpty() bool { return !s.hasEvents && !s.parser.InEvent() }
 
 // Done reports whether the API's end marker, such as [DONE], has arrived.
 func (s *Stream) Done() bool { return s.decoder.done }
@@ -38,13 +59,15 @@ func (s *Stream) End() Result {
 	}
 	isObject := s.inObject()
 	valid := s.endEvent()
-	return d.streamResult(!valid && (isObject || d.api != nil && !d.done))
+	return d.streamResult(!valid && (isObject || d.api != UnknownAPI && !d.done))
 }
 
 // next consumes the first token of p.
 func (s *Stream) next(p []byte) sse.Token {
 	token := s.parser.Next(p)
+	s.nameLen += copy(s.name[s.nameLen:], token.Name)
 	if data := token.Data; len(data) > 0 {
+		s.dataLen += int64(len(data))
 		if s.headLen == 0 && data[0] != '{' {
 			data = bytes.TrimLeft(data, whitespace)
 		}
@@ -64,23 +87,23 @@ func (s *Stream) inObject() bool { return s.headLen > 0 && s.head[0] == '{' }
 // endEvent applies the current event and reports whether it was a JSON object or [DONE].
 func (s *Stream) endEvent() bool {
 	d := &s.decoder
-	head, isObject := s.head[:s.headLen], s.inObject()
-	s.headLen, d.usageOnly = 0, false
+	head, isObject, size := s.head[:s.headLen], s.inObject(), s.dataLen
+	namedError := string(bytes.TrimSpace(s.name[:s.nameLen])) == "error"
+	s.hasEvents = s.hasEvents || size > 0 || s.nameLen > 0
+	s.headLen, s.dataLen, s.nameLen, d.usageOnly = 0, 0, 0, false
+	valid := isObject && s.scanner.End() == nil
 	switch {
-	case len(head) == 0:
+	case valid:
+	case len(head) == 0 && !namedError:
 		return false
-	case isObject && s.scanner.End() == nil:
-		d.applyEvent(true)
-		return true
 	case string(bytes.TrimRight(head, whitespace)) == "[DONE]":
-		// Gateways append [DONE] to the streams of other APIs too, where it proves nothing.
-		if d.api == nil || d.api == &d.chat {
-			d.api, d.known, d.done = &d.chat, true, true
-		}
+		d.applyDone()
 		return true
-	default: // other data counts as an event without members
+	default: // Other data counts as an event without members.
 		d.resetEvent()
-		d.applyEvent(true)
-		return false
+		d.envelope.text = size
 	}
+	d.envelope.namedError = namedError
+	d.applyEvent(true)
+	return valid
 }

@@ -2,6 +2,8 @@ package modelapi
 
 import (
 	"bufio"
+	"cmp"
+	"context"
 	"io"
 	"net"
 	"net/http"
@@ -9,82 +11,129 @@ import (
 	"github.com/reqlock/reqlock/internal/respwriter"
 )
 
-// A Tap reads a response on its way to the client. It implements [respwriter.Hooks].
+// A Mode selects how much work a [Tap] does. Each mode includes the previous ones.
+type Mode uint8
+
+const (
+	// Identify finds the [Format]. It reads only the first events of a stream.
+	Identify Mode = iota
+	// ReadAll reads the whole body for the [Result].
+	ReadAll
+	// HideUsage passes an event stream through a [Relay], and removes its Content-Length.
+	HideUsage
+)
+
+// A Tap reads a response on its way to the client. All features of a guard share one Tap, so
+// they agree about the format, and the body is parsed once. The zero value is ready to use. A
+// Tap implements [respwriter.Hooks].
 type Tap struct {
 	respwriter.Passthrough
-	out       respwriter.Writer
-	hideUsage bool
-	hasBody   bool   // Write was called; during ReadFrom, out does not show that yet
-	reader    Reader // nil if the response is not read
-	relay     *Relay // the reader, if it also writes the response
+	out           *respwriter.Writer
+	mode          Mode
+	outerEncoding []string
+
+	status  int // 0 until the header is final
+	format  Format
+	hasBody bool
+	reader  bodyReader // nil if the body is not read, or not read any more
+	stream  *Stream    // the reader, if the body has events
+	relay   *Relay     // the reader, if it also writes the response
+	scratch []byte     // buffer of WriteString
+
+	ended  bool
+	result Result
 }
 
-// Wrap returns the ResponseWriter for a handler and the Tap that reads what the handler writes.
-// Compressed responses and hijacked connections are not read. With hideUsage, an event stream
-// passes through a [Relay] and loses its Content-Length.
-func Wrap(w http.ResponseWriter, hideUsage bool) (http.ResponseWriter, *Tap) {
-	t := &Tap{Passthrough: respwriter.Passthrough{ResponseWriter: w}, hideUsage: hideUsage}
-	return t.out.Wrap(w, t), t
-}
+type tapKey struct{}
 
-// Status returns the status of the response, or 0 if the handler has written nothing.
-func (t *Tap) Status() int { return t.out.Status() }
+// WithTap returns a context with a new Tap for one response.
+func WithTap(ctx context.Context) context.Context { return context.WithValue(ctx, tapKey{}, new(Tap)) }
 
-// End must be called once, when the handler has returned or panicked. It sends any bytes that
-// were held back.
-func (t *Tap) End() Result {
-	t.out.RemoveHooks()
-	if t.reader == nil {
-		return Result{Complete: true}
+// TapFrom returns the Tap of ctx. Outside a guard, it returns a new Tap.
+func TapFrom(ctx context.Context) *Tap {
+	if t, ok := ctx.Value(tapKey{}).(*Tap); ok {
+		return t
 	}
+	return new(Tap)
+}
+
+// Wrap returns a writer that passes the response through t to w. Each feature wraps its own
+// writer before the handler runs. Only the last wrapper reads, because it receives the handler's
+// bytes before any feature has changed them. The highest mode applies.
+func (t *Tap) Wrap(w http.ResponseWriter, mode Mode) http.ResponseWriter {
+	if t.out != nil {
+		t.out.RemoveHooks()
+	}
+	t.ResponseWriter, t.out, t.mode = w, new(respwriter.Writer), max(t.mode, mode)
+	t.outerEncoding = w.Header()["Content-Encoding"]
+	return t.out.Wrap(w, t)
+}
+
+// InUse reports whether Wrap has been called.
+func (t *Tap) InUse() bool { return t.out != nil }
+
+// Format returns the format of the response so far. When the wrapped writer receives a call,
+// the format already includes that call.
+func (t *Tap) Format() Format {
+	f := t.format
+	if t.stream != nil {
+		f.API = t.stream.decoder.likelyAPI()
+	}
+	return f
+}
+
+// End returns the result after the handler has returned or panicked. The first call sends any
+// bytes that were held back.
+func (t *Tap) End() Result {
+	if t.ended {
+		return t.result
+	}
+	t.ended = true
+	t.out.RemoveHooks()
+	if t.commit(http.StatusOK); !t.hasBody {
+		t.chooseReader()
+	}
+	t.result = endBody(t.reader, t.status, t.Header(), t.hasBody)
 	t.release()
-	return t.reader.End()
+	return t.result
 }
 
 func (t *Tap) WriteHeader(status int) {
 	if !respwriter.Informational(status) {
-		t.chooseReader(status)
+		t.commit(status)
 	}
 	t.Passthrough.WriteHeader(status)
 }
 
 func (t *Tap) Write(p []byte) (int, error) {
-	if t.chooseReader(http.StatusOK); t.relay != nil && !t.started() {
-		t.Passthrough.WriteHeader(http.StatusOK) // the relay may hold p back
+	if t.commit(http.StatusOK); !t.hasBody && len(p) > 0 {
+		t.startBody(p)
 	}
-	t.hasBody = true
 	if t.relay != nil {
 		return t.relay.Write(p)
 	}
-	if t.reader != nil {
-		_, _ = t.reader.Write(p)
-	}
+	t.read(p)
 	return t.Passthrough.Write(p)
 }
 
 func (t *Tap) WriteString(s string) (n int, err error) {
-	if t.chooseReader(http.StatusOK); t.reader == nil {
-		return t.Passthrough.WriteString(s)
-	}
-	for len(s)-n > maxHeld { // avoid one copy of a large string
-		written, err := t.Write([]byte(s[n : n+maxHeld]))
-		if n += written; err != nil {
+	for !t.ignoresRest() {
+		t.scratch = append(t.scratch[:0], s[n:min(n+maxHeld, len(s))]...)
+		written, err := t.Write(t.scratch)
+		if n += written; err != nil || n == len(s) {
 			return n, err
 		}
 	}
-	written, err := t.Write([]byte(s[n:]))
+	written, err := t.Passthrough.WriteString(s[n:])
 	return n + written, err
 }
 
 func (t *Tap) ReadFrom(src io.Reader) (int64, error) {
-	if t.chooseReader(http.StatusOK); t.reader == nil {
-		return t.Passthrough.ReadFrom(src)
-	}
 	return io.Copy(struct{ io.Writer }{t}, src)
 }
 
 func (t *Tap) FlushError() error {
-	t.chooseReader(http.StatusOK)
+	t.commit(http.StatusOK)
 	return t.Passthrough.FlushError()
 }
 
@@ -92,34 +141,57 @@ func (t *Tap) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	t.release()
 	conn, rw, err := t.Passthrough.Hijack()
 	if err == nil {
-		t.reader, t.relay = nil, nil
+		t.status, t.hasBody = cmp.Or(t.status, http.StatusSwitchingProtocols), true
+		t.format, t.reader, t.stream, t.relay = Format{}, nil, nil, nil
 	}
 	return conn, rw, err
 }
 
-func (t *Tap) started() bool { return t.hasBody || t.out.Written() }
-
-// chooseReader selects the reader by the response's header, unless the response has started.
-func (t *Tap) chooseReader(status int) {
-	if t.started() {
+// commit reads the final header before outer middleware can change it. Only the first call has
+// an effect.
+func (t *Tap) commit(status int) {
+	if t.status != 0 {
 		return
 	}
-	t.reader, t.relay = nil, nil
-	h := t.Header()
-	bodiless := status < http.StatusOK || status == http.StatusNoContent || status == http.StatusNotModified
-	if bodiless || h.Get("Content-Encoding") != "" {
-		return
-	}
-	t.reader = NewReader(h.Get("Content-Type"))
-	if _, isStream := t.reader.(*Stream); isStream && t.hideUsage {
-		h.Del("Content-Length")
-		t.relay = &Relay{HideUsage: true, dst: t.ResponseWriter}
-		t.reader = t.relay
+	t.status, t.format = status, formatOf(status, t.Header(), t.outerEncoding)
+	if t.mode == HideUsage && t.format.AcceptsEvents() {
+		t.Header().Del("Content-Length")
 	}
 }
 
+func (t *Tap) startBody(start []byte) {
+	t.hasBody, t.format = true, t.format.sniff(t.Header(), start)
+	if t.chooseReader(); t.relay != nil && !t.out.Written() {
+		t.Passthrough.WriteHeader(t.status) // The relay can hold the first bytes back.
+	}
+}
+
+func (t *Tap) chooseReader() {
+	if t.mode == Identify && t.format.Framing != Events {
+		return
+	}
+	t.reader = newBodyReader(t.format)
+	t.stream, _ = t.reader.(*Stream)
+	if t.stream != nil && t.mode == HideUsage && t.Header().Get("Content-Length") == "" {
+		t.relay = &Relay{Stream: t.stream, HideUsage: true, dst: t.ResponseWriter}
+	}
+}
+
+func (t *Tap) read(p []byte) {
+	switch {
+	case t.reader == nil:
+	case t.mode != Identify:
+		_, _ = t.reader.Write(p)
+	case t.stream.identify(p):
+		t.format = t.Format()
+		t.reader, t.stream = nil, nil
+	}
+}
+
+func (t *Tap) ignoresRest() bool { return t.hasBody && t.reader == nil }
+
 func (t *Tap) release() {
 	if t.relay != nil {
-		_ = t.relay.Release() // an error means that the client is gone
+		_ = t.relay.Release() // An error means that the client is gone.
 	}
 }

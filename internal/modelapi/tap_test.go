@@ -31,7 +31,7 @@ func (c *client) WriteString(s string) (int, error) { return c.body.WriteString(
 func stream(t testing.TB, hideUsage bool) (*client, http.ResponseWriter, *modelapi.Tap) {
 	t.Helper()
 	c := newClient()
-	w, r := modelapi.Wrap(c, hideUsage)
+	w, r := wrap(c, hideUsage)
 	w.Header().Set("Content-Type", "text/event-stream")
 	return c, w, r
 }
@@ -91,7 +91,7 @@ func TestTapEveryWayToWrite(t *testing.T) {
 				})
 				require.Equal(t, want, body)
 				require.Equal(t, http.StatusOK, resp.StatusCode)
-				require.EqualValues(t, 21, u.Tokens(prompt))
+				require.EqualValues(t, 21, u.Usage(prompt).Total())
 			})
 		}
 	}
@@ -102,7 +102,7 @@ func served(t *testing.T, hideUsage bool, handler func(http.ResponseWriter)) (*h
 	t.Helper()
 	ended := make(chan modelapi.Result, 1)
 	srv := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		wrapped, r := modelapi.Wrap(w, hideUsage)
+		wrapped, r := wrap(w, hideUsage)
 		defer func() { ended <- r.End() }()
 		handler(wrapped)
 	}))
@@ -162,13 +162,13 @@ func TestTapWaitsForTheFinalHeader(t *testing.T) {
 	})
 	require.Equal(t, http.StatusCreated, resp.StatusCode)
 	require.Equal(t, hi, body)
-	require.EqualValues(t, 21, result.Tokens(prompt))
+	require.EqualValues(t, 21, result.Usage(prompt).Total())
 }
 
 func TestHijackedIsNotKnown(t *testing.T) {
 	ended := make(chan modelapi.Result, 1)
 	srv := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		wrapped, r := modelapi.Wrap(w, true)
+		wrapped, r := wrap(w, true)
 		conn, rw, err := http.NewResponseController(wrapped).Hijack()
 		if err != nil {
 			return
@@ -215,7 +215,7 @@ func TestTapReturnsWriteErrors(t *testing.T) {
 	for _, hideUsage := range []bool{false, true} {
 		for room := range len(hi + hi + done) {
 			f := &full{newClient(), room}
-			w, r := modelapi.Wrap(struct{ http.ResponseWriter }{f}, hideUsage)
+			w, r := wrap(struct{ http.ResponseWriter }{f}, hideUsage)
 			w.Header().Set("Content-Type", "text/event-stream")
 			var failed error
 			for i := 0; i < len(all) && failed == nil; i += 100 {
@@ -233,4 +233,12 @@ func TestTapReturnsWriteErrors(t *testing.T) {
 			require.Len(t, f.body.String(), room)
 		}
 	}
+}
+
+func wrap(w http.ResponseWriter, hideUsage bool) (http.ResponseWriter, *modelapi.Tap) {
+	tap, mode := new(modelapi.Tap), modelapi.ReadAll
+	if hideUsage {
+		mode = modelapi.HideUsage
+	}
+	return tap.Wrap(w, mode), tap
 }

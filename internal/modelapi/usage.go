@@ -1,6 +1,7 @@
 package modelapi
 
 import (
+	"cmp"
 	"math"
 	"strconv"
 
@@ -37,7 +38,7 @@ type counter struct {
 
 func (c *counter) read(v value) {
 	if n, ok := v.count(); ok && n <= maxReported {
-		*c = counter{n, true}
+		c.update(counter{n, true})
 	}
 }
 
@@ -49,25 +50,56 @@ func (c *counter) update(later counter) {
 	}
 }
 
-// usage is what a response reports about its tokens. No token is in two counters, except total.
-type usage struct {
-	input, cacheRead, cacheWrite, otherInput counter
-	output, reasoning                        counter
-	total                                    counter
+// add adds a count from another model call.
+func (c *counter) add(other counter) {
+	*c = counter{min(c.n+other.n, maxReported), c.reported || other.reported}
 }
 
+// usage is what a response reports about its tokens.
+type usage struct {
+	input, toolInput      counter
+	cacheRead, cacheWrite counter // parts of input, unless cacheIsExtra is true
+	output, reasoning     counter
+	total                 counter
+	cacheIsExtra          bool
+}
+
+// inputTokens includes the cached tokens.
 func (u *usage) inputTokens() int64 {
-	return u.input.n + u.cacheRead.n + u.cacheWrite.n + u.otherInput.n
+	if u.cacheIsExtra {
+		return u.input.n + u.toolInput.n + u.cacheRead.n + u.cacheWrite.n
+	}
+	return u.input.n + u.toolInput.n
 }
 
 func (u *usage) outputTokens() int64 { return u.output.n + u.reasoning.n }
+func (u *usage) totalTokens() int64  { return cmp.Or(u.total.n, u.inputTokens()+u.outputTokens()) }
 
-// totalTokens returns the total, and whether it covers both input and output.
-func (u *usage) totalTokens() (n int64, whole bool) {
-	if u.total.reported {
-		return u.total.n, true
+// isWhole reports whether the total covers both input and output.
+func (u *usage) isWhole() bool { return u.total.reported || u.input.reported && u.output.reported }
+
+// readOpenAI reads a member of the usage object of Chat Completions or Responses.
+func (u *usage) readOpenAI(name []byte, v value) {
+	switch string(name) {
+	case "prompt_tokens", "input_tokens":
+		u.input.read(v)
+	case "prompt_tokens_details.cached_tokens", "input_tokens_details.cached_tokens", "cache_read_input_tokens":
+		u.cacheRead.read(v)
+	case "prompt_tokens_details.cache_write_tokens", "input_tokens_details.cache_write_tokens", "cache_creation_input_tokens":
+		u.cacheWrite.read(v)
+	case "completion_tokens", "output_tokens": // includes reasoning tokens
+		u.output.read(v)
+	case "total_tokens":
+		u.total.read(v)
 	}
-	return u.inputTokens() + u.outputTokens(), u.input.reported && u.output.reported
+}
+
+// cutPath is bytes.CutPrefix for a constant prefix, which the compiler compares without a call.
+func cutPath(path []byte, prefix string) (rest []byte, found bool) {
+	if len(path) < len(prefix) || string(path[:len(prefix)]) != prefix {
+		return path, false
+	}
+	return path[len(prefix):], true
 }
 
 func (u *usage) isZero() bool { return *u == usage{} }
@@ -78,10 +110,11 @@ func (u *usage) update(later *usage) {
 		*u = *later
 		return
 	}
+	u.cacheIsExtra = later.cacheIsExtra
 	u.input.update(later.input)
 	u.cacheRead.update(later.cacheRead)
 	u.cacheWrite.update(later.cacheWrite)
-	u.otherInput.update(later.otherInput)
+	u.toolInput.update(later.toolInput)
 	u.output.update(later.output)
 	u.reasoning.update(later.reasoning)
 	u.total.update(later.total)

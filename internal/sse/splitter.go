@@ -20,9 +20,21 @@ func (e Event) Field(name string) (value []byte, found bool) {
 	return value, found
 }
 
+// IsEmptyLine reports whether e consists only of a line end.
+func (e Event) IsEmptyLine() bool { return e[0] == '\r' || e[0] == '\n' }
+
+// Cut splits an event that has fields before its final empty line.
+func (e Event) Cut() (fields, emptyLine []byte) {
+	fields = bytes.TrimSuffix(e[:len(e)-1], []byte{'\r'})
+	return fields, e[len(fields):]
+}
+
 // A Splitter collects input until an event is complete. It drops the byte order mark and
 // empty lines that end no event. The caller must limit the input. The zero value is ready to use.
 type Splitter struct {
+	// KeepEmptyLines makes each empty line that ends no event an Event of its own.
+	KeepEmptyLines bool
+
 	parser  Parser
 	pending []byte
 	started bool
@@ -40,7 +52,7 @@ func (s *Splitter) Split(in []byte) iter.Seq[Event] {
 			if t.Kind != End {
 				continue
 			}
-			if e := s.take(); e[0] != '\r' && e[0] != '\n' && !yield(e) {
+			if e := s.take(); (s.KeepEmptyLines || !e.IsEmptyLine()) && !yield(e) {
 				return
 			}
 		}

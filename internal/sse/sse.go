@@ -22,6 +22,7 @@ type Token struct {
 	Kind Kind
 	Len  int    // number of input bytes consumed, at least 1
 	Data []byte // next fragment of the event's data, if any; read-only
+	Name []byte // next fragment of an "event" field, including its leading space; read-only
 }
 
 // maxToken bounds the search for a line end.
@@ -40,6 +41,7 @@ const (
 	inName     state = iota
 	beforeData       // after "data:", where one space is optional
 	inData
+	inEventName
 	inComment // in a comment between events
 	inIgnored // in any other line
 )
@@ -47,7 +49,7 @@ const (
 // A Parser splits a stream into tokens. The zero value is ready to use.
 type Parser struct {
 	state   state
-	name    [len("data")]byte
+	name    [len("event")]byte
 	nameLen int
 	started bool // a byte order mark is no longer possible
 	afterCR bool // the previous byte was a CR
@@ -110,6 +112,8 @@ func (p *Parser) endName(c byte, consumed int) Token {
 			t.Data = newline
 		}
 		p.state, p.hasData = beforeData, true
+	case string(p.name[:p.nameLen]) == "event":
+		p.state = inEventName
 	case p.nameLen == 0 && !p.inEvent:
 		p.state = inComment
 	default:
@@ -132,6 +136,8 @@ func (p *Parser) readValue(in []byte) Token {
 		p.state, t.Data = inData, bytes.TrimPrefix(value, []byte(" "))
 	case inData:
 		t.Data = value
+	case inEventName:
+		t.Name = value
 	}
 	if t.Len < len(in) {
 		t.Kind = p.endLine(in[t.Len], p.state == inComment)

@@ -7,21 +7,18 @@ import (
 	"github.com/reqlock/reqlock/internal/reqbody"
 )
 
-// askForUsage returns a request whose response reports its usage and is not compressed.
+// askForUsage returns a request whose response reports its usage.
 // bodyChanged reports that the stream will have a usage chunk that the client did not ask for.
 func (s *spending) askForUsage(r *http.Request) (_ *http.Request, bodyChanged bool) {
 	body, length := s.request.WithUsage()
 	bodyChanged = body != nil && !s.budget.keepStreamOptions && r.Header.Get("Content-Encoding") == ""
-	if !bodyChanged && r.Header.Get("Accept-Encoding") == "" {
+	if !bodyChanged {
 		return r, false
 	}
 	r = r.Clone(r.Context())
-	r.Header.Del("Accept-Encoding")
-	if bodyChanged {
-		r.Body, r.ContentLength = reqbody.Replace(r.Body, body, length), length
-		if r.Header.Get("Content-Length") != "" {
-			r.Header.Set("Content-Length", strconv.FormatInt(length, 10))
-		}
+	r.Body, r.ContentLength = reqbody.Replace(r.Body, body, length), length
+	if r.Header.Get("Content-Length") != "" {
+		r.Header.Set("Content-Length", strconv.FormatInt(length, 10))
 	}
-	return r, bodyChanged
+	return r, true
 }

@@ -84,6 +84,12 @@ func (r *Reservation) end(tokens int64, tell func() error) error {
 	return err
 }
 
+func (r *Reservation) hasEnded() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.ended
+}
+
 // used returns the charge of a reservation that has ended.
 func (r *Reservation) used() int64 {
 	r.mu.Lock()

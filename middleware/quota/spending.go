@@ -2,7 +2,6 @@ package quota
 
 import (
 	"context"
-	"errors"
 	"net/http"
 	"slices"
 
@@ -24,6 +23,7 @@ type spending struct {
 	reserved *Reservation
 	stands   []reservations.Standing
 	begun    bool
+	served   *http.Request // the handler's request; nil if tokens are not limited
 	tap      *modelapi.Tap // nil if tokens are not limited
 	ended    bool          // EndResponse has run
 	charge   int64         // tokens to charge, set by EndResponse
@@ -75,8 +75,12 @@ func (s *spending) Begin(w http.ResponseWriter, r *http.Request) (http.ResponseW
 		return w, r
 	}
 	r, changed := s.askForUsage(r)
-	w, s.tap = modelapi.Wrap(w, changed)
-	return w, r
+	mode := modelapi.ReadAll
+	if changed {
+		mode = modelapi.HideUsage
+	}
+	s.served, s.tap = r, modelapi.TapFrom(r.Context())
+	return s.tap.Wrap(w, mode), r
 }
 
 func (s *spending) limitsTokens() bool {
@@ -98,7 +102,9 @@ func From(ctx context.Context) (*Reservation, bool) {
 func (s *spending) EndResponse(cause error) {
 	if s.tap != nil && !s.ended {
 		s.ended, s.charge = true, s.prompt // applies if an outer writer panics during End
-		s.charge = s.cost(s.tap.End(), cause)
+		response := s.tap.End()
+		s.charge = s.cost(response, cause)
+		s.reportUncounted(response)
 	}
 }
 
@@ -118,21 +124,4 @@ func (s *spending) Settle(ctx context.Context, cause error) (event lock.Settled)
 	}()
 	s.EndResponse(cause)
 	return event
-}
-
-// cost returns the tokens to charge. cause is the argument of Settle.
-func (s *spending) cost(response modelapi.Result, cause error) int64 {
-	failed := errors.Is(cause, middleware.ErrFailed)
-	switch {
-	case response.Known:
-		return clamp(response.Tokens(s.prompt))
-	case cause != nil && !failed && !errors.Is(cause, middleware.ErrNotShared): // cancelled or panicked
-		return s.prompt
-	case failed, s.tap.Status() >= http.StatusBadRequest:
-		return 0
-	case response.Failed && s.isModel: // the stream began with an error
-		return s.prompt
-	default:
-		return s.ask.tokens
-	}
 }

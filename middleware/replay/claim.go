@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/internal/transcript"
 	"github.com/reqlock/reqlock/middleware"
@@ -19,6 +21,7 @@ type claim struct {
 	fence  uint64
 	method string
 	tee    *transcript.Tee
+	tap    *modelapi.Tap
 
 	saveCalled atomic.Bool
 	stored     *pending.Signal // nil unless a write continues in the background
@@ -49,7 +52,7 @@ func (c *claim) repeatable() bool { return c.of.repeatable || !c.entry.Keyed }
 func (c *claim) Writer(w http.ResponseWriter) http.ResponseWriter {
 	var teed http.ResponseWriter
 	c.tee, teed = transcript.NewTee(w, c.of.maxResponse, c.entry.Keyed && c.of.detach > 0)
-	return teed
+	return c.tap.Wrap(teed, modelapi.ReadAll)
 }
 
 // End implements [middleware.Claim].
@@ -67,20 +70,21 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 			c.drop(ctx)
 		}
 	}()
-	r = c.outcome(copied, cause)
+	r = c.outcome(ctx, copied, cause)
 	return copied.Unsent
 }
 
 // outcome returns the record for a response, or nil if a retry should run the handler.
-func (c *claim) outcome(copied *transcript.Copy, cause error) *record {
-	answer := Response{copied.Head.Status, copied.Header, copied.Body}
+func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause error) *record {
+	answer := c.describe(copied.Header, copied.Body)
 	switch {
 	case c.of.transactional && c.saveCalled.Load():
 		return nil // After a commit, the record is written and Drop leaves it alone.
 	case errors.Is(cause, middleware.ErrFailed):
 		return nil
 	case errors.Is(cause, middleware.ErrNotShared), errors.Is(copied.Err, transcript.ErrHijacked), copied.Head.Status < 200:
-		return c.tombstone(middleware.OutcomeUnknown) // the guard did not see the response
+		degrade.Report(ctx, responseHidden, nil)
+		return c.tombstone(middleware.OutcomeUnknown)
 	case cause != nil && (errors.Is(cause, middleware.ErrRunFailed) || !copied.Whole(c.method)), copied.Failed, copied.Short(c.method):
 		return c.tombstone(middleware.CutShort)
 	case !c.of.storable(answer):
@@ -89,7 +93,7 @@ func (c *claim) outcome(copied *transcript.Copy, cause error) *record {
 		return nil
 	case errors.Is(copied.Err, transcript.ErrTooLong) && !transcript.Bodiless(c.method, copied.Head.Status):
 		return c.tombstone(middleware.ResponseTooLarge)
-	case !c.of.complete(answer):
+	case !c.complete(ctx, answer):
 		return c.tombstone(middleware.CutShort)
 	}
 	return &record{work: c.entry.Work, state: kept, response: response{

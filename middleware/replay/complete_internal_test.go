@@ -108,7 +108,7 @@ func TestCompleteStream(t *testing.T) {
 		{"a list", "data: [1,2]\n\n", true},
 		{"braces that are no JSON", "data: {{name}}\n\n", true},
 		{"no line end", `data: {"n":1}`, true},
-		{"comments", ": choices\n\n", true},
+		{"comments", ": choices\n\n", false},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) { require.Equal(t, tt.want, completeStream([]byte(tt.stream))) })

@@ -19,7 +19,7 @@ type config struct {
 	bytes       int64
 	repeatable  bool
 	storable    func(Response) bool
-	complete    func(Response) bool
+	complete    func(Response) bool // nil: the rules of Complete, applied while the handler writes
 
 	transactional bool
 }
@@ -38,7 +38,7 @@ const minKeep = time.Second
 func newConfig(keep time.Duration, opts []Option) (config, error) {
 	c := config{
 		keep: keep, detach: DefaultDetach, maxResponse: DefaultMaxResponse, entries: DefaultEntries, bytes: DefaultBytes,
-		storable: Storable, complete: Complete,
+		storable: Storable,
 	}
 	var errs []error
 	if keep < minKeep {

@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/middleware"
@@ -132,7 +133,7 @@ func (rec *Recorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.
 	if err := rec.replayLegacy(w, r, e); !errors.Is(err, middleware.ErrNoRecord) {
 		return nil, cmp.Or(err, middleware.ErrReplayed)
 	}
-	c := &claim{of: rec, entry: e, fence: fence, method: r.Method}
+	c := &claim{of: rec, entry: e, fence: fence, method: r.Method, tap: modelapi.TapFrom(r.Context())}
 	wanted := records.Claim{Fence: fence, Data: c.data(), Keep: c.keep(), Over: c.repeatable()}
 	ctx, sent := r.Context(), false
 	// The guard cannot repeat the whole call, because a store refuses a fence after its Drop.

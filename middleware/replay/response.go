@@ -10,6 +10,9 @@ import (
 // A Response is a complete HTTP response. The functions of [WithStorable] and
 // [WithComplete] receive one that includes the headers of outer middleware, and must not
 // change or keep it. A handler passes one to [Save].
+//
+// For a gRPC or Connect call, those functions receive the Status that corresponds to the
+// call's code, such as 503 for Unavailable.
 type Response struct {
 	Status int
 	Header http.Header

@@ -20,6 +20,7 @@ type Option func(*config) error
 type config struct {
 	detach, keep    time.Duration
 	maxSize, memory int64
+	withoutIDs      bool
 }
 
 func newConfig(opts []Option) (config, error) {
@@ -61,6 +62,16 @@ func WithMaxSize(bytes int64) Option {
 // 4 KiB. With Redis, the option has no effect.
 func WithMemory(bytes int64) Option {
 	return func(c *config) error { return set("WithMemory", &c.memory, bytes, 4<<10) }
+}
+
+// WithoutEventIDs adds no IDs to events, for clients that fail on "id:" lines. Such a client can
+// resume only a running stream, and only from its start. Google's Gemini clients get no IDs even
+// without this option.
+func WithoutEventIDs() Option {
+	return func(c *config) error {
+		c.withoutIDs = true
+		return nil
+	}
 }
 
 func set[T ~int64](option string, field *T, value, least T) error {

@@ -40,8 +40,9 @@ type response struct {
 	hasID    bool   // whether the request has a Last-Event-ID
 	headOnly bool
 
-	unsent  []byte
-	started bool
+	unsent    []byte
+	hasEvents bool // whether the log has an event that the client does not have
+	started   bool
 }
 
 // copy returns nil without starting the response if there is nothing to send.
@@ -58,7 +59,7 @@ func (resp *response) copy(ctx context.Context) error {
 		return errGone
 	}
 	for log.end == nil {
-		if log.position > resp.after || log.caughtUp && log.head != nil {
+		if resp.hasEvents || log.caughtUp && log.head != nil {
 			if err := resp.send(); err != nil || resp.headOnly {
 				return err
 			}
@@ -81,6 +82,10 @@ func (resp *response) collect(e sse.Event) {
 		}
 	}
 	resp.unsent = append(resp.unsent, e...)
+	if !resp.hasEvents {
+		_, hasData := e.Field("data") // In a stream without IDs, the position stays 0.
+		resp.hasEvents = hasData || resp.log.position > resp.after
+	}
 }
 
 // finish sends the rest of a log that has ended.
@@ -88,11 +93,13 @@ func (resp *response) finish() error {
 	switch log := resp.log; {
 	case log.end != io.EOF:
 		// The guard completes the error event. Its ID gets 410, which stops an EventSource.
-		resp.unsent = eventID{log.id.Run, errorPosition}.appendField(resp.unsent)
+		if withoutIDs := resp.hasEvents && log.position == 0; !withoutIDs {
+			resp.unsent = eventID{log.id.Run, errorPosition}.appendField(resp.unsent)
+		}
 		return errors.Join(log.end, resp.send())
 	case log.position < resp.after:
 		return errGone
-	case log.position == resp.after && !resp.started:
+	case !resp.hasEvents && !resp.started:
 		return nil
 	default:
 		resp.unsent = append(resp.unsent, log.splitter.Pending()...)

@@ -5,11 +5,11 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"mime"
 	"net"
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/respwriter"
 	"github.com/reqlock/reqlock/internal/sse"
 	"github.com/reqlock/reqlock/internal/transcript"
@@ -23,6 +23,8 @@ const eventStream = "text/event-stream"
 type writer struct {
 	respwriter.Passthrough
 	out      respwriter.Writer
+	ctx      context.Context // context of the request, for reports
+	tap      *modelapi.Tap
 	appender *appender
 	before   http.Header // header before the handler ran
 	room     int64       // bytes that the log can still take
@@ -32,7 +34,7 @@ type writer struct {
 	tooLarge  bool
 
 	splitter sse.Splitter
-	last     eventID
+	ids      numbering
 	events   []byte // buffer for the events of one write
 }
 
@@ -42,12 +44,15 @@ func (l *Log) Open(ctx context.Context, s middleware.Stream) (middleware.StreamL
 	if err != nil {
 		return nil, fmt.Errorf("resume: open the log: %w", err)
 	}
-	return &writer{appender: a, room: l.maxSize, last: eventID{run: a.id.Run}}, nil
+	return &writer{
+		ctx: ctx, tap: modelapi.TapFrom(ctx), appender: a, room: l.maxSize,
+		splitter: sse.Splitter{KeepEmptyLines: true}, ids: l.newNumbering(a.id.Run, s.Request),
+	}, nil
 }
 
 func (w *writer) Writer(client http.ResponseWriter) http.ResponseWriter {
 	w.ResponseWriter, w.before = client, client.Header().Clone()
-	return w.out.Wrap(client, w)
+	return w.tap.Wrap(w.out.Wrap(client, w), modelapi.Identify)
 }
 
 func (w *writer) LastRead() time.Time { return w.appender.clients.lastReadTime() }
@@ -65,10 +70,7 @@ func (w *writer) commit(status int) {
 		return
 	}
 	h := w.Header()
-	kind, _, _ := mime.ParseMediaType(h.Get("Content-Type"))
-	// Outer middleware that has set an encoding compresses after this writer.
-	compressed := h.Get("Content-Encoding") != w.before.Get("Content-Encoding") && !isIdentity(h.Get("Content-Encoding"))
-	w.committed, w.logging = true, status == http.StatusOK && kind == eventStream && !compressed
+	w.committed, w.logging = true, isResumable(status, w.tap.Format())
 	if !w.logging {
 		w.appender.queue.Complete(nil)
 		return
@@ -77,18 +79,19 @@ func (w *writer) commit(status int) {
 	w.appender.queue.Commit(transcript.Head{Status: status, Header: transcript.Diff(w.before, h).Storable()})
 }
 
-// isIdentity reports whether an encoding only asks proxies not to compress the stream.
-func isIdentity(encoding string) bool {
-	return encoding == "" || encoding == "identity" || encoding == "none"
-}
-
 func (w *writer) Write(p []byte) (int, error) {
-	if w.commit(http.StatusOK); !w.logging {
+	w.commit(http.StatusOK)
+	format := w.tap.Format()
+	if w.logging && format.Compressed { // Only the first bytes have shown the compression.
+		w.logging = false
+		w.appender.queue.Break(errGone)
+	}
+	if !w.logging {
 		return w.Passthrough.Write(p)
 	}
 	w.events = w.events[:0]
 	for e := range w.splitter.Split(p) {
-		w.add(e)
+		w.events = w.ids.appendEvent(w.events, e, format.API)
 	}
 	if w.room -= int64(len(w.events)); w.room >= int64(len(w.splitter.Pending())) {
 		_, _ = w.appender.queue.Write(w.events)
@@ -105,19 +108,6 @@ func (w *writer) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// add appends e to w.events. Comments and other events without data get no ID, and the splitter
-// drops the empty line after a comment. Once OpenAI's Python client has seen an ID, it treats
-// every empty line as an event and fails to parse the missing data.
-func (w *writer) add(e sse.Event) {
-	if _, hasID := e.Field("id"); hasID {
-		w.last.position++
-	} else if _, hasData := e.Field("data"); hasData {
-		w.last.position++
-		w.events = w.last.appendField(w.events)
-	}
-	w.events = append(w.events, e...)
-}
-
 func (w *writer) WriteString(s string) (int, error)     { return w.Write([]byte(s)) }
 func (w *writer) ReadFrom(src io.Reader) (int64, error) { return io.Copy(struct{ io.Writer }{w}, src) }
 
@@ -125,6 +115,11 @@ func (w *writer) FlushError() error {
 	w.commit(http.StatusOK)
 	w.appender.clients.beginWrite()
 	defer w.appender.clients.endWrite()
+	if id := w.ids.open(); id != nil && w.logging { // The log does not need the opening ID.
+		if _, err := w.Passthrough.Write(id); err != nil {
+			return err
+		}
+	}
 	return w.Passthrough.FlushError()
 }
 
@@ -151,6 +146,7 @@ func (w *writer) End(cause error) error {
 	if len(rest) > 0 {
 		_, _ = w.Passthrough.Write(rest) // An error means that the client is gone.
 	}
+	reportUnlogged(w.ctx, w.out.Status(), w.tap.Format())
 	switch log := w.appender.log; {
 	case w.tooLarge:
 		return fmt.Errorf("resume: a stream cannot be resumed because it exceeds %d bytes: raise WithMaxSize", log.maxSize)

@@ -24,13 +24,13 @@ func guarded(h http.Handler) http.Handler {
 func TestEventsGetIDs(t *testing.T) {
 	run := regexp.MustCompile(`[A-Z2-7]{16}`)
 	for _, tt := range []struct{ name, written, want string }{
-		{"data", "data: a\n\nevent: e\ndata\n\n", "id: R:1\ndata: a\n\nid: R:2\nevent: e\ndata\n\n"},
-		{"own ID", "data: a\nid: 7\n\ndata: id: b\n\n", "data: a\nid: 7\n\nid: R:2\ndata: id: b\n\n"},
+		{"data", "data: a\n\nevent: e\ndata\n\n", "data: a\nid: R:1\n\nevent: e\ndata\nid: R:2\n\n"},
+		{"own ID", "data: a\nid: 7\n\ndata: id: b\n\n", "data: a\nid: 7\n\ndata: id: b\nid: R:2\n\n"},
 		{"no data", "retry: 5\n\n: ping\n\n\n", "retry: 5\n\n: ping\n"},
-		{"CRLF", "data: a\r\n\r\n: b\r\n\r\n", "id: R:1\ndata: a\r\n\r\n: b\r\n"},
-		{"CR", "event: e\rdata: a\r\r", "id: R:1\nevent: e\rdata: a\r\r\n"},
-		{"byte order mark", "\ufeffdata: a\n\n", "id: R:1\ndata: a\n\n"},
-		{"no last empty line", "data: a\n\ndata: [DONE]\n", "id: R:1\ndata: a\n\ndata: [DONE]\n"},
+		{"CRLF", "data: a\r\n\r\n: b\r\n\r\n", "data: a\r\nid: R:1\n\r\n: b\r\n"},
+		{"CR", "event: e\rdata: a\r\r", "event: e\rdata: a\rid: R:1\n\r\n"},
+		{"byte order mark", "\ufeffdata: a\n\n", "data: a\nid: R:1\n\n"},
+		{"no last empty line", "data: a\n\ndata: [DONE]\n", "data: a\nid: R:1\n\ndata: [DONE]\n"},
 	} {
 		for _, size := range []int{1, 100} {
 			w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", nil)

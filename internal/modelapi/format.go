@@ -1,0 +1,116 @@
+package modelapi
+
+import (
+	"bytes"
+	"net/http"
+	"slices"
+	"strings"
+)
+
+// A Format describes the body of a response. The zero value describes a body that is not read.
+type Format struct {
+	Framing    Framing
+	API        API  // set for Events, as soon as the header or an event shows it
+	Compressed bool // the handler writes compressed bytes, which cannot be read
+	Undeclared bool // the body has Events, although the Content-Type does not say so
+}
+
+// A Framing is the outer syntax of a body.
+type Framing uint8
+
+const (
+	Opaque    Framing = iota // no body, or a type that no model API uses
+	Text                     // plain text or no type; read as JSON, because handlers omit the type
+	JSON                     // one JSON value
+	JSONLines                // a stream of JSON values
+	Events                   // server-sent events
+	RPC                      // frames of gRPC, gRPC-Web or Connect
+)
+
+// An API is a vocabulary of JSON events or bodies.
+type API uint8
+
+// A decoder tries the APIs in this order. Chat is last, because its reader also takes the usage
+// of unknown APIs.
+const (
+	UnknownAPI API = iota
+	Responses
+	Anthropic
+	Gemini
+	Vercel
+	Ollama
+	Chat
+)
+
+// AcceptsEvents reports whether events and IDs can be added to the body.
+func (f Format) AcceptsEvents() bool { return f.Framing == Events && !f.Compressed && !f.Undeclared }
+
+// formatOf returns the format that a header declares. outerEncoding is the Content-Encoding from
+// before the handler ran. The middleware that has set it compresses the bytes later.
+func formatOf(status int, h http.Header, outerEncoding []string) (f Format) {
+	switch status {
+	case http.StatusSwitchingProtocols, http.StatusNoContent, http.StatusPartialContent, http.StatusNotModified:
+		return Format{}
+	}
+	encoding := headerValues(h, "Content-Encoding")
+	if n := len(outerEncoding); n <= len(encoding) && slices.Equal(encoding[:n], outerEncoding) {
+		encoding = encoding[n:]
+	}
+	f.Framing, f.Compressed = framingOf(h), slices.ContainsFunc(encoding, compresses)
+	if f.Framing == Events && status == http.StatusOK && headerValues(h, vercelHeader) != nil {
+		f.API = Vercel
+	}
+	return f
+}
+
+// compresses reports false for the encodings that handlers set to switch a compressor off.
+func compresses(encoding string) bool {
+	return encoding != "" && !strings.EqualFold(encoding, "identity") && !strings.EqualFold(encoding, "none")
+}
+
+func framingOf(h http.Header) Framing {
+	var mediaType string
+	if values := headerValues(h, "Content-Type"); len(values) > 0 {
+		mediaType, _, _ = strings.Cut(values[len(values)-1], ";")
+	}
+	switch mediaType = strings.ToLower(strings.TrimSpace(mediaType)); {
+	case mediaType == "text/event-stream":
+		return Events
+	case mediaType == "", mediaType == "text/plain":
+		return Text
+	case strings.HasPrefix(mediaType, "application/grpc"), strings.HasPrefix(mediaType, "application/connect+"):
+		return RPC
+	case strings.HasSuffix(mediaType, "ndjson"), strings.HasSuffix(mediaType, "jsonl"):
+		return JSONLines
+	case strings.HasSuffix(mediaType, "json"):
+		return JSON
+	default:
+		return Opaque
+	}
+}
+
+// sniff corrects f with the first bytes of the body. h is the current header, which can have a
+// Content-Type that the handler has set too late.
+func (f Format) sniff(h http.Header, start []byte) Format {
+	startsWith := func(prefix string) bool { return bytes.HasPrefix(start, []byte(prefix)) }
+	switch {
+	case startsWith("\x1f\x8b"): // gzip, which the handler and outer middleware can both have declared
+		f.Compressed = true
+	case f.Framing == Text && (startsWith("data:") || startsWith("event:") || framingOf(h) == Events):
+		f.Framing, f.Undeclared = Events, true
+	}
+	return f
+}
+
+// headerValues also finds a header whose name is not in canonical form.
+func headerValues(h http.Header, name string) []string {
+	if values := h[name]; values != nil {
+		return values
+	}
+	for other, values := range h {
+		if len(other) == len(name) && strings.EqualFold(other, name) {
+			return values
+		}
+	}
+	return nil
+}

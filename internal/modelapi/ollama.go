@@ -1,0 +1,51 @@
+package modelapi
+
+import "github.com/reqlock/reqlock/internal/jsonscan"
+
+// This file reads Ollama's /api/chat, /api/generate and /api/embed.
+
+// An ollamaEvent is a line of a stream or a whole body. Both have the same shape.
+type ollamaEvent struct {
+	hasModel  bool
+	hasAnswer bool
+	hasDone   bool
+	done      bool
+	output    content
+	usage     usage
+}
+
+func (e *ollamaEvent) reset() { *e = ollamaEvent{} }
+
+func (e *ollamaEvent) collect(v value) {
+	switch string(v.Path) {
+	case ".model":
+		e.hasModel = true
+	case ".done":
+		e.hasDone, e.done = true, v.Kind == jsonscan.True
+	case ".message":
+		e.hasAnswer = e.hasAnswer || v.isObject()
+		e.output.add(v.content)
+	case ".response", ".thinking":
+		e.hasAnswer = e.hasAnswer || v.Kind == jsonscan.String
+		e.output.add(v.content)
+	case ".prompt_eval_count":
+		e.usage.input.read(v)
+	case ".prompt_eval_cached_count":
+		e.usage.cacheRead.read(v)
+	case ".eval_count":
+		e.usage.output.read(v)
+	}
+}
+
+func (e *ollamaEvent) apply(env *envelope, p *progress) bool {
+	isChunk := e.hasDone && (p.api == Ollama || e.hasModel && e.hasAnswer)
+	if !isChunk && e.usage.isZero() {
+		p.failed = p.failed || p.api == Ollama && env.errorText
+		return false
+	}
+	p.beginResponse()
+	p.addOutput(e.output)
+	p.report(&e.usage)
+	p.done = e.done || !e.hasDone // Embeddings have no member "done".
+	return true
+}

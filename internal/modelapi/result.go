@@ -1,0 +1,109 @@
+package modelapi
+
+import (
+	"cmp"
+	"io"
+	"net/http"
+	"strings"
+
+	"github.com/reqlock/reqlock/internal/rpcstatus"
+)
+
+// A Result describes a response that has ended.
+type Result struct {
+	// Status is the HTTP status. For an RPC, it corresponds to the outcome of the call.
+	Status int
+	// HasAnswer reports that the client has received more than an error or comments.
+	HasAnswer bool
+	// Known reports that the response belongs to a known API or reports usage.
+	Known bool
+	// Complete reports that nothing shows the response to be truncated or failed. It is normally
+	// true for an unknown response.
+	Complete bool
+	// Failed reports an error event in a stream, or a body with the status "failed".
+	Failed bool
+	// Pending reports that the model continues to work in the background.
+	Pending bool
+
+	api   API
+	id    string // ID under which the provider stores the response
+	final bool   // no later usage is missing
+	tally tally
+}
+
+// Usage is the number of tokens of each kind that has its own price. No token counts twice.
+type Usage struct{ Input, CacheRead, CacheWrite, Output int64 }
+
+// Total returns the tokens of all kinds.
+func (u Usage) Total() int64 { return u.Input + u.CacheRead + u.CacheWrite + u.Output }
+
+// Usage returns the tokens that the response used. If the response did not report its final
+// usage, Usage estimates the missing part. prompt is the estimate for the input. The value is
+// meaningful only if the response is Known or [Result.HasOutput].
+func (r Result) Usage(prompt int64) Usage { return r.tally.sum(prompt, r.final) }
+
+// HasOutput reports whether any output was counted. Every event of an unknown stream counts.
+func (r Result) HasOutput() bool { return r.tally.pieces > 0 }
+
+// Stored reports whether req has only fetched or cancelled the response of an earlier call. The
+// usage then belongs to that call.
+func (r Result) Stored(req *http.Request) bool {
+	path := req.URL.Path + "/"
+	switch {
+	case req.Method != http.MethodGet:
+		return r.api == Responses && pathEndsWith(req, "/"+r.id+"/cancel")
+	case r.api == Responses: // A resumed stream does not start with its ID.
+		return strings.Contains(path, "/responses/resp_") || r.id != "" && strings.Contains(path, "/"+r.id+"/")
+	default:
+		return r.api == Chat && r.id != "" && pathEndsWith(req, "/completions/"+r.id)
+	}
+}
+
+// ReadResponse reads a response that is in memory. It gives the same result as a [Tap].
+func ReadResponse(status int, h http.Header, body []byte) Result {
+	reader := newBodyReader(formatOf(status, h, nil).sniff(h, body))
+	if reader != nil {
+		_, _ = reader.Write(body)
+	}
+	return endBody(reader, status, h, len(body) > 0)
+}
+
+// A bodyReader is a *[Stream], a *jsonBody or an *[rpcstatus.Reader]. Its result does not depend
+// on how the body is split across writes, and its memory does not depend on the size of the body.
+type bodyReader io.Writer
+
+// newBodyReader returns nil if the body cannot be read.
+func newBodyReader(f Format) bodyReader {
+	switch {
+	case f.Compressed, f.Framing == Opaque:
+		return nil
+	case f.Framing == RPC:
+		return new(rpcstatus.Reader)
+	case f.Framing == Events:
+		s := new(Stream)
+		if f.API != UnknownAPI {
+			s.decoder.setAPI(f.API)
+		}
+		return s
+	default:
+		return &jsonBody{isLines: f.Framing == JSONLines}
+	}
+}
+
+// endBody returns the result of reader, which can be nil. h includes the trailers.
+func endBody(reader bodyReader, status int, h http.Header, hasBody bool) Result {
+	result, hasAnswer := Result{Complete: true}, hasBody && status < http.StatusBadRequest
+	switch reader := reader.(type) {
+	case *Stream:
+		empty := status == http.StatusOK && reader.isEmpty()
+		result = reader.End()
+		result.Complete = result.Complete && !empty
+		hasAnswer = hasAnswer && (result.Known || result.HasOutput())
+	case *jsonBody:
+		result = reader.end()
+	case *rpcstatus.Reader:
+		status, hasAnswer = cmp.Or(reader.Status(h), status), hasAnswer && reader.HasMessages()
+	}
+	result.Status, result.HasAnswer = status, hasAnswer
+	return result
+}
