@@ -54,7 +54,7 @@ func TestDocumentedResumeRoutes(t *testing.T) {
 		mux.ServeHTTP(w, r)
 		return w.Body.String()
 	}
-	idLine, rest, found := strings.Cut(send(http.MethodPost, "/chats/7", ""), "\ndata: Hello\n\n")
+	first, rest, found := strings.Cut(send(http.MethodPost, "/chats/7", ""), "\n\n")
 	require.True(t, found)
-	assert.Equal(t, rest, send(http.MethodGet, "/chats/7/stream", strings.TrimPrefix(idLine, "id: ")))
+	assert.Equal(t, rest, send(http.MethodGet, "/chats/7/stream", strings.TrimPrefix(first, "data: Hello\nid: ")))
 }

@@ -36,10 +36,13 @@ func abandon(t *testing.T, base string) (eventID string) {
 	t.Helper()
 	resp := call{user: "alice", session: "a/b", prompt: "hello"}.open(t, base)
 	defer resp.Body.Close()
-	line, err := bufio.NewReader(resp.Body).ReadString('\n')
-	require.NoError(t, err)
-	require.Regexp(t, eventIDs, line)
-	return eventIDs.FindStringSubmatch(line)[1]
+	for body := bufio.NewReader(resp.Body); ; {
+		line, err := body.ReadString('\n')
+		require.NoError(t, err)
+		if match := eventIDs.FindStringSubmatch(line); match != nil {
+			return match[1]
+		}
+	}
 }
 
 // releasedRights is the ACL that the first release documents. The page always

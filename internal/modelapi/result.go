@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"io"
 	"net/http"
+	"path"
 	"strings"
 
 	"github.com/reqlock/reqlock/internal/rpcstatus"
@@ -48,12 +49,13 @@ func (r Result) HasOutput() bool { return r.tally.pieces > 0 }
 // Stored reports whether req has only fetched or cancelled the response of an earlier call. The
 // usage then belongs to that call.
 func (r Result) Stored(req *http.Request) bool {
-	path := req.URL.Path + "/"
 	switch {
 	case req.Method != http.MethodGet:
 		return r.api == Responses && pathEndsWith(req, "/"+r.id+"/cancel")
 	case r.api == Responses: // A resumed stream does not start with its ID.
-		return strings.Contains(path, "/responses/resp_") || r.id != "" && strings.Contains(path, "/"+r.id+"/")
+		dir, name := path.Split(req.URL.Path)
+		return strings.HasSuffix(dir, "/responses/") && strings.HasPrefix(name, "resp_") ||
+			r.id != "" && strings.Contains(req.URL.Path+"/", "/"+r.id+"/")
 	default:
 		return r.api == Chat && r.id != "" && pathEndsWith(req, "/completions/"+r.id)
 	}

@@ -19,6 +19,8 @@ const (
 	failure = `data: {"error":{"message":"upstream","type":"server_error"}}` + "\n\n"
 	done    = "data: [DONE]\n\n"
 
+	namedError    = "event:error\ndata:upstream failed\n\n"
+	vercelDelta   = `data: {"type":"text-delta","id":"0","delta":"Hel"}` + "\n\n"
 	responseDelta = `data: {"type":"response.output_text.delta","delta":"Hel"}` + "\n\n"
 )
 
@@ -97,6 +99,21 @@ func TestCompleteStream(t *testing.T) {
 		{"gemini: blocked prompt", `data: {"promptFeedback":{"blockReason":"SAFETY"}}` + "\n\n", true},
 		{"gemini: one candidate unfinished", `data: {"candidates":[{"finishReason":"STOP"},{"index":1}]}` + "\n\n", false},
 
+		{"usage and [DONE] without finish_reason", word + usage + done, true},
+		{"usage without finish_reason or [DONE]", word + usage, false},
+		{"zero usage without finish_reason", word + strings.Replace(usage, "9", "0", 1) + done, false},
+		{"named error last", "data: a\n\n" + namedError + ": ping\n\n" + done, false},
+		{"named error for one item", namedError + "data: a\n\n", true},
+		{"named error in a model stream", word + namedError + finish + done, false},
+		{"similar name", "event: errors\ndata: 0\n\n", true},
+
+		{"vercel: only a delta", vercelDelta, false},
+		{"vercel: [DONE]", vercelDelta + done, true},
+		{"vercel: finish", vercelDelta + `data: {"type":"finish"}` + "\n\n", true},
+		{"vercel: abort", vercelDelta + `data: {"type":"abort"}` + "\n\n" + done, false},
+		{"vercel: error", `data: {"type":"error","errorText":"upstream"}` + "\n\n" + done, false},
+
+		{"an application's start", `data: {"type":"start"}` + "\n\n", true},
 		{"an application's candidates", `data: {"candidates":[{"name":"Ann"}]}` + "\n\n", true},
 		{"an application's messages", `data: {"type":"message_start"}` + "\n\n" + `data: {"type":"message","content":[]}` + "\n\n", true},
 		{"an application's error for one item", "data: {}\n\n" + `data: {"type":"error","code":7}` + "\n\n", true},
@@ -127,7 +144,12 @@ func TestStreamCutAtAnyByte(t *testing.T) {
 
 func TestCompleteJSON(t *testing.T) {
 	const chunk, last = `{"candidates":[{"content":{"parts":[]}}]}`, `{"candidates":[{"finishReason":"STOP"}]}`
+	const ollama = `{"model":"m","response":"Hi","done":false}` + "\n"
 	for body, want := range map[string]bool{
+		ollama:                                    false,
+		ollama + `{"done":true}`:                  true,
+		ollama + `{"error":"upstream"}`:           false,
+		`{"message":"queued","done":false}`:       true,
 		`{"object":"response","status":"queued"}`: true,
 		`{"object":"response","status":"failed"}`: false,
 		`{"object":"payment","status":"failed"}`:  true,
