@@ -54,6 +54,7 @@ func (req *request) acquire(o lock.Options) (err error) {
 		return err
 	}
 	req.acquired = req.elapsed()
+	g.holds.begin(req.key, req.arrived.Add(req.acquired))
 	s.lease = req.supervise(req.lease.Context(), req.lease)
 	if req.run != nil {
 		req.run.Started()
@@ -155,7 +156,7 @@ func (req *request) release(out *outcome) {
 		return
 	}
 	ctx, hold := context.WithoutCancel(req.r.Context()), req.elapsed()-req.acquired
-	req.guard.holds.observe(hold)
+	req.guard.holds.end(req.key, hold)
 	err := req.releaseAfterStore(ctx)
 	req.noteResult(out)
 	req.observe(ctx, lock.Released{Key: req.key, Fence: req.lease.Fence(), Hold: hold, Err: err})

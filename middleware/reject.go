@@ -57,13 +57,13 @@ func (req *request) denialFor(err error) Denial {
 }
 
 // retryAfter estimates when the key will be free, using the queue length in err if
-// there is one. An unusually slow holder is assumed to need the elapsed time again.
+// there is one.
 func (req *request) retryAfter(err error) time.Duration {
 	ahead := 1
 	if busy, ok := errors.AsType[*lock.BusyError](err); ok {
 		ahead = busy.Ahead
 	}
-	return max(req.guard.holds.estimate(ahead), req.elapsed())
+	return req.guard.holds.estimate(req.key, ahead, req.elapsed())
 }
 
 // reasonFor returns the Reason for the cause of a lease's context. It returns "" for

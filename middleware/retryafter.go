@@ -11,37 +11,55 @@ const (
 	finalRetryAfter = time.Minute      // for clients that retry despite X-Should-Retry: false
 )
 
-// holdTime estimates how long a request holds its key. Like TCP's retransmission
-// timer (RFC 6298), it adds four mean deviations to the smoothed mean, because a
-// plain mean is too short half of the time. The zero value is ready for concurrent use.
+// holdWindow is the approximate number of recent holds in the mean.
+const holdWindow = 8
+
+// holdTime estimates how long the requests of a guard hold their keys. The zero value is
+// ready for concurrent use.
 type holdTime struct {
-	mu        sync.Mutex
-	known     bool
-	mean, dev time.Duration
+	mu      sync.Mutex
+	samples int // number of finished holds, at most holdWindow
+	mean    time.Duration
+	started map[string]time.Time // start of each running hold, by key
 }
 
-func (h *holdTime) observe(hold time.Duration) {
+func (h *holdTime) begin(key string, start time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if !h.known {
-		h.known, h.mean, h.dev = true, hold, hold/2
-		return
+	if h.started == nil {
+		h.started = make(map[string]time.Time)
 	}
-	diff := hold - h.mean
-	h.mean += diff / 8
-	h.dev += (diff.Abs() - h.dev) / 4
+	h.started[key] = start
 }
 
-// estimate returns the time that the requests ahead will need, or 0 without data.
-func (h *holdTime) estimate(ahead int) time.Duration {
+func (h *holdTime) end(key string, hold time.Duration) {
 	h.mu.Lock()
-	one := h.mean + 4*h.dev
+	defer h.mu.Unlock()
+	delete(h.started, key)
+	h.samples = min(h.samples+1, holdWindow)
+	h.mean += (hold - h.mean) / time.Duration(h.samples)
+}
+
+// estimate returns the time until key is free, for a request that has already waited.
+// ahead counts the holder and the waiting requests. The margin is small, because a retry
+// that arrives early waits for the key again.
+func (h *holdTime) estimate(key string, ahead int, waited time.Duration) time.Duration {
+	h.mu.Lock()
+	usual := h.mean + h.mean/16
+	start, local := h.started[key]
 	h.mu.Unlock()
-	if one <= 0 {
-		return 0
+
+	age := max(waited, (waited+usual)/2) // the average age of a holder in another process
+	if local {
+		age = time.Since(start)
 	}
-	if ahead = max(ahead, 1); ahead > int(maxRetryAfter/one) {
+	left := usual - age
+	if left < 0 { // An overdue holder is assumed to need its delay again.
+		left = min(-left, waited)
+	}
+	queued := time.Duration(max(ahead-1, 0))
+	if usual > 0 && queued > maxRetryAfter/usual {
 		return maxRetryAfter // also prevents an overflow
 	}
-	return one * time.Duration(ahead)
+	return left + queued*usual
 }

@@ -51,6 +51,36 @@ func TestH13_H14_H15_RetryAfterIsWhenTheKeyIsFree(t *testing.T) {
 	}
 }
 
+func TestRetryAfterAllowsForTheHoldersProgress(t *testing.T) {
+	const s = time.Second
+	for name, tt := range map[string]struct{ usual, hold, arrival, wait time.Duration }{
+		"almost done":     {4 * s, 4 * s, s / 5, 3 * s},
+		"half done":       {12 * s, 12 * s, 2 * s, 3 * s},
+		"without waiting": {30 * s, 30 * s, 25 * s, 0},
+		"overdue":         {4 * s, 12 * s, 7 * s, 3 * s},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				g := newGuard(t, memlock.New(), middleware.WithWait(tt.wait))
+				send := func(hold time.Duration) http.Header {
+					w := httptest.NewRecorder()
+					g.Serve(w, request(t, http.MethodPost, "/"), http.HandlerFunc(func(http.ResponseWriter, *http.Request) { time.Sleep(hold) }))
+					return w.Header()
+				}
+				send(tt.usual)
+				go send(tt.hold)
+				time.Sleep(tt.arrival)
+				got, err := time.ParseDuration(send(0).Get("Retry-After-Ms") + "ms")
+				require.NoError(t, err)
+				left := tt.hold - tt.arrival - tt.wait
+				assert.GreaterOrEqual(t, got, left)
+				assert.LessOrEqual(t, got, 2*left)
+				time.Sleep(tt.hold)
+			})
+		})
+	}
+}
+
 func TestRetryAfter(t *testing.T) {
 	tests := []struct {
 		name  string
@@ -59,14 +89,14 @@ func TestRetryAfter(t *testing.T) {
 		want  string
 	}{
 		{"nothing known", nil, &lock.BusyError{Err: lock.ErrBusy, Ahead: 9}, "1"},
-		{"first hold: mean and half of it as deviation", []time.Duration{4 * time.Second}, &lock.BusyError{Err: lock.ErrBusy, Ahead: 1}, "12"},
-		{"an eighth of what is new, a quarter of its deviation", []time.Duration{8 * time.Second, 16 * time.Second}, lock.ErrBusy, "29"},
-		{"each one ahead counts", []time.Duration{time.Second}, &lock.BusyError{Err: lock.ErrQueueFull, Ahead: 4}, "12"},
-		{"without a BusyError one is ahead", []time.Duration{time.Second}, lock.ErrBusy, "3"},
+		{"a holder in another process is half done", []time.Duration{9 * time.Second}, &lock.BusyError{Err: lock.ErrBusy, Ahead: 1}, "5"},
+		{"the first holds count equally", []time.Duration{20 * time.Second, 2 * time.Second}, lock.ErrBusy, "6"},
+		{"each one ahead counts", []time.Duration{time.Second}, &lock.BusyError{Err: lock.ErrQueueFull, Ahead: 4}, "4"},
+		{"without a BusyError one is ahead", []time.Duration{5 * time.Second}, lock.ErrBusy, "3"},
 		{"less than a minute", []time.Duration{time.Hour}, lock.ErrBusy, "59"},
 		{"however many are ahead", []time.Duration{time.Second}, &lock.BusyError{Err: lock.ErrBusy, Ahead: 1 << 62}, "59"},
 		{"an outage is not contention", []time.Duration{time.Minute}, lock.ErrUnavailable, "1"},
-		{"rounded up", []time.Duration{700 * time.Millisecond}, lock.ErrBusy, "3"},
+		{"rounded up", []time.Duration{4 * time.Second}, lock.ErrBusy, "3"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
