@@ -41,3 +41,16 @@ groups:
         annotations:
           summary: "A lock server is unavailable to {{ $value }} of the pods."
           runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/metrics.md#reqlockbackenddown
+
+      # A series starts with its first case, which increase() does not count.
+      - alert: ReqlockFeatureDegraded
+        expr: |
+          count by (job, feature, cause) (
+            increase(reqlock_degraded_total[10m]) > 0
+              or (reqlock_degraded_total unless last_over_time(reqlock_degraded_total[1h] offset 10m))
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.feature }} did not work for some requests because of {{ $labels.cause }}."
+          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/metrics.md#reqlockfeaturedegraded

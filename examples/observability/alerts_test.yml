@@ -57,3 +57,16 @@ tests:
         eval_time: 90s
         exp_samples:
           - {labels: '{alertname="ReqlockBackendDown", job="bad"}', value: 1}
+
+  - name: a degraded feature, including its first case, but not old cases
+    interval: 1m
+    input_series:
+      - {series: 'reqlock_degraded_total{job="bad", feature="guard", cause="body_consumed"}', values: 1x14 2}
+      - {series: 'reqlock_degraded_total{job="first", feature="guard", cause="body_consumed"}', values: _x14 1 1}
+      - {series: 'reqlock_degraded_total{job="good", feature="guard", cause="body_consumed"}', values: 7x15}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="ReqlockFeatureDegraded", job="bad"}', value: 1}
+          - {labels: '{alertname="ReqlockFeatureDegraded", job="first"}', value: 1}
