@@ -15,10 +15,14 @@
 //
 // # Guarded handlers
 //
-// c.Request carries the lease's context. Pass c.Request.Context() to [lock.From] and to every
-// call that can block. Passing c works only if the engine has ContextWithFallback.
+// c.Request carries the lease's context. Pass c.Request.Context() to every call that can block,
+// because c is never cancelled unless the engine has ContextWithFallback. [lock.From],
+// quota.From and replay.Save accept both. c.Stream ends when the guard stops the handler.
 //
-// The guard may replace c.Writer. Handlers MUST use the current c.Writer, and not one that
+// After an aborted response, outer middleware finds no headers in c.Request, because
+// [gin.Recovery] would log them.
+//
+// The guard replaces c.Writer. Handlers MUST use the current c.Writer, and not one that
 // outer middleware has saved. With [middleware.WithJoin], they MUST call c.Copy only before
 // their first write, because another goroutine then uses gin's own writer.
 //

@@ -35,6 +35,7 @@ func Wrap(g *middleware.Guard) gin.HandlerFunc {
 			c.Next()
 			return
 		}
+		defer hideHeadersOnAbort(c)
 		writer, request := c.Writer, c.Request
 		guarded := Request(c)
 		defer func() {
@@ -58,12 +59,16 @@ func Resume(g *middleware.Guard) gin.HandlerFunc {
 	if g == nil {
 		panic("ginlock: Resume: the Guard is nil")
 	}
-	return func(c *gin.Context) { g.Resume(c.Writer, Request(c)) }
+	return func(c *gin.Context) {
+		defer hideHeadersOnAbort(c)
+		g.Resume(c.Writer, Request(c))
+	}
 }
 
 // handlers runs the rest of gin's chain as an http.Handler.
 type handlers struct {
 	c          *gin.Context
+	stoppable  stoppableWriter
 	unanswered bool
 	failed     bool
 	written    bool
@@ -73,6 +78,10 @@ func (h *handlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.c.Request = r
 	if own, ok := w.(gin.ResponseWriter); ok { // The Guard has not wrapped the writer.
 		h.c.Writer = own
+		if _, held := lock.From(r.Context()); held {
+			h.stoppable = stoppableWriter{own, r.Context()}
+			h.c.Writer = &h.stoppable
+		}
 		h.c.Next()
 		return
 	}

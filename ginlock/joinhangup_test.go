@@ -40,7 +40,7 @@ func TestLeadersClientHangsUp(t *testing.T) {
 					assert.NoError(t, c.Request.Context().Err())
 					assert.NoError(t, c.Err())
 					lease, ok := lock.From(c)
-					assert.Equal(t, fallback, ok)
+					assert.True(t, ok)
 					if ok {
 						assert.Equal(t, "u1", lease.Key())
 					}

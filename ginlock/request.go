@@ -15,16 +15,18 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 )
 
-// Request returns the request as key functions see it: a copy of c.Request
-// with the route as its pattern, gin's parameters as path values and what [Value]
-// looks up in its context. Use it to derive a key outside of the guard, in a handler that
-// interrupts the guarded one:
+func init() { ginctx.RequestKey = gin.ContextRequestKey }
+
+// Request returns the copy of c.Request that key functions receive. The copy has gin's
+// parameters as path values, and the values for [Value] in its context. Its Pattern is gin's
+// route, unless an outer router has set one. Use Request to derive a key outside the guard,
+// for example in a stop route:
 //
 //	key, err := keyOf(ginlock.Request(c))
 //	stopped, err := guard.Interrupt(c, key)
 //
-// A function that reads the body leaves it whole in the copy, not in
-// c.Request. The copy, and what it holds, may be kept after c is gone.
+// If a key function reads the body, only the copy keeps the whole body. The copy stays valid
+// after gin has reused c.
 func Request(c *gin.Context) *http.Request {
 	ctx := context.WithValue(c.Request.Context(), ginctx.ValuesKey{}, values(c))
 	if cached, ok := c.Get(gin.BodyBytesKey); ok { // set by ShouldBindBodyWith
@@ -36,28 +38,26 @@ func Request(c *gin.Context) *http.Request {
 		r = c.Request.WithContext(ctx)
 		r.Pattern = c.FullPath()
 	} else {
-		// Another router further out has set path values, which a shallow
-		// copy would share with its request.
-		r = c.Request.Clone(ctx)
+		// A shallow copy would share its path values with the outer router's request.
+		// The Pattern stays, because it can be part of a key.
+		r = c.Request.Clone(context.WithValue(ctx, ginctx.RouteKey{}, c.FullPath()))
 	}
 	for _, p := range c.Params {
-		if r.PathValue(p.Key) != p.Value { // an outer guard's already, mostly
+		if r.PathValue(p.Key) != p.Value { // An outer guard may have set the value.
 			r.SetPathValue(p.Key, p.Value)
 		}
 	}
 	return r
 }
 
-// Value returns a Func with the value that an earlier gin handler has put into
-// the context with c.Set(name, …), such as the user that it has authenticated.
-// Strings, integers and types with a String method make a key; other types are
-// [keyfuncs.ErrMalformed]. No value, nil and "" are [keyfuncs.ErrMissing]: a 400
-// here often means that the guard comes before the handler that sets the value.
-// The value is taken as it is: wrap what is a secret in [keyfuncs.Hash].
+// Value returns a key function for the value that an earlier handler stored with
+// c.Set(name, …), such as the authenticated user. It accepts strings, integers and types with
+// a String method. Other types are [keyfuncs.ErrMalformed]. An absent value, nil and "" are
+// [keyfuncs.ErrMissing], which often means that the guard runs before that handler. If the
+// value is a secret, wrap the function in [keyfuncs.Hash].
 //
-// Outside of this package's handlers and [Request] it fails with an error that
-// is neither, which a Guard answers with 500. Value panics where the name is
-// empty.
+// If the request does not come from this package, the function fails, and a Guard responds
+// with 500. Value panics if the name is empty.
 func Value(name string) keyfuncs.Func {
 	if name == "" {
 		panic("ginlock: Value: the name is empty")
@@ -80,9 +80,8 @@ func Value(name string) keyfuncs.Func {
 
 var errNotGin = errors.New("the request does not come from ginlock")
 
-// values copies what handlers have set so far, since the map is gin's and
-// handlers go on writing to it, some on goroutines of their own: only c.Copy
-// reads all of it under gin's lock. Only string keys can be asked for.
+// values returns a copy of the values with string keys. It uses c.Copy, which holds gin's
+// lock, because other goroutines can call c.Set.
 func values(c *gin.Context) map[string]any {
 	keys := c.Copy().Keys
 	if len(keys) == 0 {
@@ -97,8 +96,7 @@ func values(c *gin.Context) map[string]any {
 	return all
 }
 
-// keyText returns "" for what is as good as no value, false for a type that
-// makes no key.
+// keyText converts v to a key, and reports whether its type is supported. nil becomes "".
 func keyText(v any) (text string, ok bool) {
 	switch v := v.(type) {
 	case nil:

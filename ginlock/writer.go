@@ -143,3 +143,24 @@ func (w *writer) end(failed bool) (answered bool) {
 	}
 	return true
 }
+
+// A stoppableWriter is gin's own writer, except that c.Stream also ends when the guard stops
+// the handlers.
+type stoppableWriter struct {
+	gin.ResponseWriter
+	ctx context.Context // the handlers' context, which is cancelled at the latest on release
+}
+
+func (w *stoppableWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
+func (w *stoppableWriter) CloseNotify() <-chan bool {
+	gone, disconnected := make(chan bool, 1), w.ResponseWriter.CloseNotify()
+	go func() {
+		select {
+		case <-w.ctx.Done():
+		case <-disconnected:
+		}
+		gone <- true
+	}()
+	return gone
+}

@@ -1,12 +1,14 @@
 package middleware
 
 import (
+	"context"
 	"errors"
 	"net/http"
 	"strconv"
 
 	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/respwriter"
+	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // partial reports whether a response has started and its body may be incomplete.
@@ -28,6 +30,50 @@ func hijacked(w http.ResponseWriter, p respwriter.Progress) bool {
 	// gin's writer does not record a hijack, but net/http reports one on an empty write.
 	_, err := w.Write(nil)
 	return errors.Is(err, http.ErrHijacked)
+}
+
+// A handlerPanic describes a handler that has not returned.
+type handlerPanic struct {
+	partial bool // whether endAfterPanic must break the connection
+	// Cause of the handler's context, if the handler reacted with http.ErrAbortHandler, as
+	// httputil.ReverseProxy does. Metrics do not count that as a panic.
+	cancelled error
+}
+
+// notePanic must be deferred. It sets req.panicked and lets the panic continue. ctx and w
+// belong to the handler.
+func (req *request) notePanic(ctx context.Context, w http.ResponseWriter, sent respwriter.Progress) {
+	if req.cause != ErrRunFailed {
+		return
+	}
+	req.panicked.partial = !inShared(req.ctx) && partial(w, req.r, sent)
+	if ctx.Err() == nil {
+		return
+	}
+	if p := recover(); p != nil {
+		if p == http.ErrAbortHandler {
+			req.panicked.cancelled = context.Cause(ctx)
+		}
+		panic(p)
+	}
+}
+
+// endAfterPanic replaces respond after a panic. It must run after the key has been released.
+func (req *request) endAfterPanic() {
+	if req.outerResponds() {
+		return
+	}
+	if req.panicked.partial {
+		defer req.guard.breakConnection(req.client, req.r) // even if the observer panics
+	}
+	if cause := req.panicked.cancelled; cause != nil && reasonFor(cause) != "" {
+		req.observe(req.r.Context(), lock.Denied{Key: req.key, Reason: string(reasonFor(cause)), Wait: req.elapsed(), Err: cause})
+	}
+}
+
+// outerResponds reports whether an outer guard with the same key has stopped the handler.
+func (req *request) outerResponds() bool {
+	return req.outerLease != nil && reasonFor(context.Cause(req.r.Context())) != ""
 }
 
 // abort ends a partial response so that the client sees an error. It does not return.

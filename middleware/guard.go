@@ -106,6 +106,7 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 // the stage. A clean-up does nothing if its stage has taken nothing.
 func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.Options, run Run) (out outcome) {
 	req.ctx, req.w, req.run = ctx, w, run
+	defer req.endAfterPanic()
 	defer req.detach().end()
 
 	if err := req.planQuota(); err != nil {

@@ -7,8 +7,7 @@ import (
 	"github.com/reqlock/reqlock/internal/respwriter"
 )
 
-// runHandler calls the guarded handler and sets req.cause. It does not recover, so
-// a panic keeps its stack.
+// runHandler calls the guarded handler and sets req.cause. A panic continues with its stack.
 func (req *request) runHandler() outcome {
 	encoding := req.client.Header()["Content-Encoding"]
 	req.announce()
@@ -28,17 +27,14 @@ func (req *request) runHandler() outcome {
 	w, sent := respwriter.Track(w)
 	defer func() {
 		req.r.MultipartForm = r.MultipartForm // net/http removes only the files of its own request
-		if req.cause == ErrRunFailed && !inShared(req.ctx) && partial(w, req.r, sent) {
-			req.guard.breakConnection(w, req.r)
-		}
 	}()
+	defer req.notePanic(r.Context(), w, sent)
 	ctx := r.Context()
 	req.next.ServeHTTP(w, r)
 
 	req.cause = endCause(ctx, req.next, !sent.Written() && respwriter.RouterMayRespond(w))
 	reason := reasonFor(req.cause)
-	outerResponds := req.outerLease != nil && reasonFor(context.Cause(req.r.Context())) != ""
-	if reason == "" || outerResponds || sent.Written() && !partial(w, req.r, sent) {
+	if reason == "" || req.outerResponds() || sent.Written() && !partial(w, req.r, sent) {
 		return outcome{ran: true}
 	}
 	return outcome{ran: true, partial: sent.Written(), denial: new(newDenial(reason, 0, req.cause)), encoding: encoding}

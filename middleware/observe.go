@@ -7,12 +7,13 @@ import (
 	"strings"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/ginctx"
 	"github.com/reqlock/reqlock/internal/telemetry"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // Route returns the route of the request that an observer's event belongs to: the name
-// from [WithRoute], or else the request's Pattern. It never returns the path, so the
+// from [WithRoute], or else the router's pattern. It never returns the path, so the
 // result is safe as a metric label.
 //
 // ctx must be the context of an Acquired, Denied, Abandoned, Released, Joined, Replayed,
@@ -29,7 +30,7 @@ func (g *Guard) newDetails(r *http.Request) *telemetry.Details {
 	if !g.customObserver {
 		return nil
 	}
-	name := cmp.Or(g.route, r.Pattern)
+	name := cmp.Or(g.route, ginctx.Route(r))
 	route, ok := g.routes.Load(name)
 	if !ok {
 		route, _ = g.routes.LoadOrStore(name, &telemetry.Route{Name: strings.ToValidUTF8(name, "\uFFFD")})
@@ -67,7 +68,11 @@ func (req *request) endWait() {
 
 // noteResult records the handler's result for the Released event.
 func (req *request) noteResult(out *outcome) {
-	if d := req.details; d != nil && out.denial == nil {
+	switch d := req.details; {
+	case d == nil, out.denial != nil:
+	case req.panicked.cancelled != nil: // If the guard has stopped the handler, a denial follows.
+		d.Served = reasonFor(req.panicked.cancelled) == ""
+	default:
 		d.Served, d.Panicked = out.ran, req.cause == ErrRunFailed
 	}
 }

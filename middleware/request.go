@@ -58,7 +58,8 @@ type request struct {
 	planned, reserved bool
 
 	// runHandler
-	cause error // reason why the handler did not complete its response; see Claim.End
+	cause    error // reason why the handler did not complete its response; see Claim.End
+	panicked handlerPanic
 }
 
 func (g *Guard) newRequest(w http.ResponseWriter, r *http.Request, next http.Handler) request {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net/http"
+	"net/url"
 	"runtime/debug"
 	"time"
 
@@ -50,19 +51,24 @@ func logReason(r *http.Request, why middleware.Reason) {
 	}
 }
 
-// abortDelay returns the time that a client gets to read the final error event
-// of a stream, because fetch discards unread data when the connection breaks.
-// The delay ends early when the client disconnects, as the page does.
-func abortDelay(r *http.Request) time.Duration {
-	if r.Header.Get("Origin") != "" || r.Header.Get("Sec-Fetch-Site") != "" {
-		return 5 * time.Second // A browser tab can be busy or throttled.
+// unescapeParams decodes the path parameters. gin's own decoding turns "+" into a space.
+func unescapeParams(c *gin.Context) {
+	for i, p := range c.Params {
+		if value, err := url.PathUnescape(p.Value); err == nil {
+			c.Params[i].Value = value
+		}
 	}
-	return 100 * time.Millisecond
 }
+
+// browserAbortDelay extends the guard's pause before the abort of a stream, because a
+// background tab can be throttled. The delay ends early when the client disconnects, as the
+// page does after an error event.
+const browserAbortDelay = 5 * time.Second
 
 // recoverPanic turns a panic into a 500. Unlike gin's Recovery, it aborts a
 // response that has begun, and it passes http.ErrAbortHandler on to net/http.
 func recoverPanic(c *gin.Context) {
+	browser := c.GetHeader("Origin") != "" || c.GetHeader("Sec-Fetch-Site") != ""
 	defer func() {
 		p := recover()
 		if p == nil {
@@ -76,9 +82,9 @@ func recoverPanic(c *gin.Context) {
 				return
 			}
 		}
-		if chatapi.IsStream(c.Writer.Header()) { // The lock is already released.
+		if browser && chatapi.IsStream(c.Writer.Header()) { // The lock is already released.
 			select {
-			case <-time.After(abortDelay(c.Request)):
+			case <-time.After(browserAbortDelay):
 			case <-c.Request.Context().Done():
 			}
 		}

@@ -32,8 +32,9 @@ func newRouter(b backend, g guards, demo *page.Page, metrics, inspector http.Han
 	router := gin.New()
 	router.HandleMethodNotAllowed = true
 	router.RedirectTrailingSlash = false // API clients do not expect redirects.
-	router.UseRawPath = true             // A session name may contain an escaped slash.
-	router.Use(logRequest, recoverPanic, limitStalls(writeTimeout))
+	router.UseEscapedPath = true         // A session name may contain an escaped slash.
+	router.UnescapePathValues = false    // See unescapeParams.
+	router.Use(logRequest, recoverPanic, limitStalls(writeTimeout), unescapeParams)
 
 	// Only this route is guarded. Stop and stream requests must not wait for the lock.
 	router.POST("/v1/chat/completions", validate(b), guardMessage(g), complete(b))

@@ -34,6 +34,7 @@ func TestInvalidRequests(t *testing.T) {
 		{"POST", "/v1/chat/completions", `{"model":"m"}`, 400, "", "messages"},
 		{"POST", "/v1/chat/completions", `{"model":"m","messages":"hello"}`, 400, "", "messages"},
 		{"POST", "/v1/chat/completions", `{"model":"m","n":2,"messages":[{}]}`, 400, "", "n"},
+		{"POST", "/v1/chat/completions", `{"model":"m","messages":[{"role":"User","content":"hi"}]}`, 400, "", "messages[0].role"},
 		{"POST", "/v1/chat/completions", `{"model":"m","max_tokens":0,"messages":[{}]}`, 400, "", "max_completion_tokens"},
 		{"POST", "/v1/chat/completions", `{"user":"a","user":"b",` + hello[1:], 400, "no_key", ""},
 		{"POST", "/v1/chat/completions", `{"metadata":{"session_id":[]},` + hello[1:], 400, "no_key", ""},

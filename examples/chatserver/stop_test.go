@@ -102,6 +102,8 @@ func TestStopAffectsOnlyTheCallersSession(t *testing.T) {
 		{"no session", body("bob"), nil, "default", `{"user":"bob"}`, true, 200},
 		{"session in the body", `{"metadata":{"session_id":"s"},` + body("bob")[1:], nil, "s", `{"user":"bob"}`, true, 200},
 		{"odd name", body("bob"), []string{"X-User-ID", "alice", "X-Session-ID", "a/b?c d%2F:é"}, "a%2Fb%3Fc%20d%252F%3A%C3%A9", ``, true, 200},
+		{"plus and slash", body("bob"), []string{"X-User-ID", "alice", "X-Session-ID", "a+b/c"}, "a+b%2Fc", ``, true, 200},
+		{"percent sign", body("bob"), []string{"X-User-ID", "alice", "X-Session-ID", "a%41"}, "a%2541", ``, true, 200},
 		{"another user", body("bob"), []string{"X-Session-ID", "s"}, "s", `{"user":"alice"}`, false, 200},
 		{"user of the address", body("bob"), []string{"X-Session-ID", "s"}, "s", ``, false, 200},
 		{"another session", body("bob"), []string{"X-User-ID", "alice", "X-Session-ID", "s"}, "t", ``, false, 200},

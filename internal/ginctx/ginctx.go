@@ -1,5 +1,38 @@
-// Package ginctx lets key functions recognize a request from ginlock without importing gin.
+// Package ginctx lets other packages support gin without importing it.
 package ginctx
+
+import (
+	"context"
+	"net/http"
+)
 
 // ValuesKey is the context key under which ginlock stores the values of gin's Context.
 type ValuesKey struct{}
+
+// RouteKey is the context key of gin's route. ginlock sets it only if the request's Pattern
+// belongs to an outer router.
+type RouteKey struct{}
+
+// RequestKey is the context key for which gin's Context returns its request. ginlock sets it
+// during initialization. It stays nil in a program without ginlock.
+var RequestKey any
+
+// Value is like ctx.Value. If ctx is or descends from gin's Context, Value also searches the
+// context of that request, which gin does only with ContextWithFallback.
+func Value(ctx context.Context, key any) any {
+	if v := ctx.Value(key); v != nil || RequestKey == nil {
+		return v
+	}
+	if r, _ := ctx.Value(RequestKey).(*http.Request); r != nil {
+		return r.Context().Value(key)
+	}
+	return nil
+}
+
+// Route returns gin's route if r comes from ginlock, and r.Pattern otherwise.
+func Route(r *http.Request) string {
+	if route, ok := r.Context().Value(RouteKey{}).(string); ok {
+		return route
+	}
+	return r.Pattern
+}

@@ -31,7 +31,10 @@ func expire[T any](w http.ResponseWriter, setDeadline func(T, time.Time) error) 
 // Abort ends a partial response so that the client sees an error, even if outer middleware
 // recovers from [http.ErrAbortHandler]. It reports whether it reached the connection. No
 // other goroutine may use w during the call.
+//
+// Abort pauses before it ends a stream, so release the key first.
 func Abort(w http.ResponseWriter, r *http.Request) bool {
+	linger(w, r)
 	reached := FailWrites(w)
 	// In HTTP/1.0, closing the connection is the normal end of a response.
 	if r.ProtoMajor == 1 && (r.ProtoMinor == 0 || !reached) {

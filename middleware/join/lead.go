@@ -70,7 +70,7 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 		}
 		run.returned()
 		unsent := recorder.Finish(cause)
-		if unsent == nil {
+		if unsent == nil || errors.Is(cause, middleware.ErrBrokenOff) { // In the second case, the guard aborts.
 			return
 		}
 		respwriter.Abort(w, r)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"log"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"strconv"
@@ -146,6 +147,45 @@ func TestPanicEndsTheHold(t *testing.T) {
 	require.Panics(t, func() { post(t.Context(), h) })
 	assert.Equal(t, samples{"panicked": 1}, scrape(t, m).outcomes())
 	assert.Subset(t, scrape(t, m), samples{"held" + route: 0})
+}
+
+func TestAbortOfACancelledHandlerIsNoPanic(t *testing.T) {
+	for _, tt := range []struct {
+		stopped bool // false for a disconnect
+		value   any
+		want    string
+	}{
+		{true, http.ErrAbortHandler, "interrupted"},
+		{false, http.ErrAbortHandler, "served"},
+		{true, "broken", "panicked"},
+	} {
+		m, locks := metrics.New(), memlock.New()
+		ctx, disconnect := context.WithCancel(t.Context())
+		h := guarded(m, locks, func(http.ResponseWriter, *http.Request) {
+			if tt.stopped {
+				_, _ = locks.Interrupt(ctx, "/orders/1")
+			}
+			disconnect()
+			panic(tt.value)
+		})
+		require.PanicsWithValue(t, tt.value, func() { post(ctx, h) })
+		assert.Equal(t, samples{tt.want: 1}, scrape(t, m).outcomes())
+	}
+}
+
+func TestEveryDegradedRequestIsCountedAndOneIsLogged(t *testing.T) {
+	var logged strings.Builder
+	m := metrics.New()
+	observe := m.Observer(lock.LogTo(slog.New(slog.NewTextHandler(&logged, nil))))
+	guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithJoin(join.New(nil)), middleware.WithObserver(observe))
+	for range 3 {
+		post(t.Context(), http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			_, _ = io.ReadAll(r.Body)
+			guard(http.HandlerFunc(nothing)).ServeHTTP(w, r)
+		}))
+	}
+	assert.Subset(t, scrape(t, m), samples{`degraded_total{cause="body_consumed",feature="guard"}`: 3})
+	assert.Equal(t, 1, strings.Count(logged.String(), "body_consumed"), logged.String())
 }
 
 func TestTokensAreTheActualUsage(t *testing.T) {

@@ -169,8 +169,6 @@ func TestTransactionalRoute(t *testing.T) {
 			require.NoError(t, tx.Commit(t.Context()))
 			c.JSON(201, gin.H{"a": "<"})
 		})
-		require.Contains(t, postTo(router, "a").Body.String(), "pass c.Request.Context()")
-		router.ContextWithFallback = true
 		require.Equal(t, postTo(router, "a").Body.String(), postTo(router, "a").Body.String())
 		pod.requireCharges(t, 1)
 	})

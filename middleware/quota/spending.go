@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"slices"
 
+	"github.com/reqlock/reqlock/internal/ginctx"
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/reservations"
@@ -89,11 +90,11 @@ func (s *spending) limitsTokens() bool {
 
 type reservationKey struct{}
 
-// From returns the reservation of a guarded request. ctx is the handler's context; in gin, pass
-// c.Request.Context() and not c. The handler can settle the reservation with its own token
+// From returns the reservation of a guarded request. ctx is the handler's context, or gin's
+// Context. The handler can settle the reservation with its own token
 // count, or cancel it if the request used nothing.
 func From(ctx context.Context) (*Reservation, bool) {
-	r, ok := ctx.Value(reservationKey{}).(*Reservation)
+	r, ok := ginctx.Value(ctx, reservationKey{}).(*Reservation)
 	return r, ok
 }
 

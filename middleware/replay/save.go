@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/ginctx"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
@@ -16,7 +17,7 @@ import (
 const rollbackTimeout = time.Second
 
 var (
-	errNotGuarded = errors.New("the context is not from a guard with WithReplay(replay.NewWithStore(...)); in gin, pass c.Request.Context()")
+	errNotGuarded = errors.New("the context is not from a guard with WithReplay(replay.NewWithStore(...))")
 	errNoClaim    = fmt.Errorf("%w: the Idempotency-Key was not claimed, because the request runs under WithFallback or lock.Open", lock.ErrUnavailable)
 )
 
@@ -34,7 +35,7 @@ var (
 // has taken over. Database errors are wrapped, so after a serialization failure the
 // handler can call Save again in a new transaction.
 func Save(ctx context.Context, tx records.Tx, r Response) error {
-	s, ok := ctx.Value(saverKey{}).(*saver)
+	s, ok := ginctx.Value(ctx, saverKey{}).(*saver)
 	if !ok {
 		return rollBack(ctx, tx, errNotGuarded)
 	}

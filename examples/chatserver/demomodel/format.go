@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/reqlock/reqlock/examples/chatserver/chatapi"
@@ -23,6 +25,8 @@ type chatRequest struct {
 	MaxTokens           *int `json:"max_tokens"` // older name of max_completion_tokens
 	MaxCompletionTokens *int `json:"max_completion_tokens"`
 }
+
+var roles = []string{"system", "developer", "user", "assistant", "tool", "function"}
 
 type message struct {
 	Role    string  `json:"role"`
@@ -72,6 +76,11 @@ func parseChatRequest(body []byte) (*chatRequest, *chatapi.Error) {
 		return invalid("n", "This model supports only n=1.")
 	case limit != nil && *limit < 1:
 		return invalid("max_completion_tokens", "The token limit must be at least 1.")
+	}
+	for i, m := range req.Messages {
+		if !slices.Contains(roles, m.Role) {
+			return invalid(fmt.Sprintf("messages[%d].role", i), fmt.Sprintf("The role %.40q is not one of: %s.", m.Role, strings.Join(roles, ", ")))
+		}
 	}
 	return &req, nil
 }
