@@ -70,8 +70,8 @@ func testResumedAnswer(t *testing.T, s *service, a answer) {
 	a.requireServed(t, live, mayFail)
 
 	ids := fields(original.body, "id")
-	require.Equal(t, len(a), len(ids), "number of event IDs")
-	for _, received := range []int{1, len(a) / 2, len(a) - 4} {
+	require.GreaterOrEqual(t, len(ids), min(len(a), long)) // Events beyond the size limit have no IDs.
+	for _, received := range []int{1, len(ids) / 2, len(ids) - 4} {
 		r.header = http.Header{"Last-Event-Id": {strings.TrimSpace(ids[received-1])}}
 		a[received:].requireServed(t, s.ended(t, fetch(t, http.MethodGet, s.second, r, io.Discard)), mayFail)
 	}
