@@ -46,15 +46,21 @@ func (c *client) post(req history.Request) history.Response {
 	return c.send(history.Response{Request: req}, timeout, allEvents)
 }
 
-// send sends resp.Request, completes resp and records it. The client disconnects
-// after the timeout, or when resp has maxEvents events.
+// send calls exchange and records the response.
 func (c *client) send(resp history.Response, timeout time.Duration, maxEvents int) history.Response {
+	resp = c.exchange(resp, timeout, maxEvents)
+	c.load.record(resp)
+	return resp
+}
+
+// exchange sends resp.Request to a random pod and completes resp. The client disconnects
+// after the timeout, or when resp has maxEvents events.
+func (c *client) exchange(resp history.Response, timeout time.Duration, maxEvents int) history.Response {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	resp.Pod, resp.From = c.random.IntN(len(c.load.pods)), history.Now()
 	resp.CleanEnd = c.roundTrip(ctx, &resp, maxEvents) == nil
 	resp.To = history.Now()
-	c.load.record(resp)
 	return resp
 }
 

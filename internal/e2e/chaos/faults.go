@@ -35,6 +35,7 @@ func podFaults(pods []*pod) []fault {
 		{name: "kill a pod", inject: func(random *rand.Rand) {
 			p := pick(random, pods)
 			p.Kill()
+			p.killed = history.Now()
 			time.Sleep(between(random, 0, history.TTL/2))
 			p.Restart()
 			p.awaitListener()

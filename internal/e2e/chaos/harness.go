@@ -59,6 +59,7 @@ func (h *harness) record(o options) *history.History {
 		kinds    = append(podFaults(h.pods), h.backend.faults...)
 		order    []int // every kind occurs once before any kind repeats
 		injected []history.Fault
+		results  = &audit{load: load, audited: make(map[string]bool)}
 	)
 	for start := time.Now(); time.Since(start) < o.duration && h.t.Context().Err() == nil; order = order[1:] {
 		if len(order) == 0 {
@@ -69,14 +70,16 @@ func (h *harness) record(o options) *history.History {
 		injected = append(injected, f)
 		h.t.Logf("%s %4.0fs %7d requests  %-27s lasted %.1fs, recovery %.1fs", time.Now().Format(time.TimeOnly),
 			time.Since(start).Seconds(), len(load.recorded()), f.Name, (f.To - f.From).Seconds(), f.Recovery.Seconds())
+		results.retryNew()
 	}
 	load.stop()
+	results.retryNew()
 	for i, p := range h.pods {
 		if p.Kill(); p.crashed() {
 			h.t.Fatalf("pod %d panicked", i)
 		}
 	}
-	recorded := &history.History{Runs: h.runs(), Responses: load.recorded(), Swaps: h.register.completed(), Faults: injected}
+	recorded := &history.History{Runs: h.runs(), Responses: load.recorded(), Retries: results.retries, Swaps: h.register.completed(), Faults: injected}
 	if h.backend.committed != nil {
 		recorded.Committed = h.backend.committed()
 	}
@@ -88,6 +91,11 @@ func (h *harness) inject(kind fault, random *rand.Rand) history.Fault {
 	f.From = history.Now()
 	kind.inject(random)
 	f.To = history.Now()
+	for i, p := range h.pods {
+		if p.killed >= f.From {
+			f.KilledPods = append(f.KilledPods, i)
+		}
+	}
 	f.Stuck = h.awaitService(h.backend.recovery)
 	f.Recovery = history.Now() - f.To
 	return f

@@ -30,15 +30,22 @@ var workloads = []workload{
 	{history.Fallback, "fallback", 150 * time.Millisecond, 8, single},
 	{history.Join, "join", 400 * time.Millisecond, 8, duplicates},
 	{history.Replay, "replay", 250 * time.Millisecond, 6, retries},
+	{history.Replay, "payment", 300 * time.Millisecond, 24, keyed}, // usually running when a fault starts
 	{history.JoinReplay, "join-replay", 300 * time.Millisecond, 8, retries},
 	{history.Transaction, "transaction", 300 * time.Millisecond, 6, retries},
 	{history.Resume, "resume", 500 * time.Millisecond, 24, reconnects},
 	{history.Requests, "requests", 500 * time.Millisecond, 2, spend},
+	{history.Rate, "rate", 500 * time.Millisecond, 2, spend},
 	{history.Tokens, "tokens", 500 * time.Millisecond, 2, spend},
 	{history.Concurrent, "concurrent", 500 * time.Millisecond, 6, spend},
 }
 
 func single(c *client, req history.Request) { c.post(req) }
+
+func keyed(c *client, req history.Request) {
+	req.IdempotencyKey = req.Body.Text
+	c.post(req)
+}
 
 // duplicates sends three equal requests, and one that differs in a single part.
 func duplicates(c *client, req history.Request) {

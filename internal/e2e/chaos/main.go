@@ -24,7 +24,7 @@ import (
 
 var (
 	backendNames = strings.Join(slices.Sorted(maps.Keys(backends)), ", ")
-	defects      = []string{"exclusion", "fence", "fingerprint", "record"}
+	defects      = []string{"exclusion", "fence", "fingerprint", "record", "result"}
 )
 
 type options struct {

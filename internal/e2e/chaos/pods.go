@@ -16,8 +16,9 @@ const podCount = 3
 // A pod is a process of the pod command, with its own proxy to each server.
 type pod struct {
 	*proctest.Process
-	links []*redistest.Proxy
-	addr  string
+	links  []*redistest.Proxy
+	addr   string
+	killed history.Time // time of the latest kill
 }
 
 func startPod(t testing.TB, config history.PodConfig, servers []string) *pod {

@@ -42,7 +42,7 @@ func startPostgres(t testing.TB) backend {
 	b.config.Postgres = strings.Replace(primary.URL(database), primary.Addr(), primary.Addr()+","+standby.Addr(), 1)
 	b.recovery = history.TTL
 	b.committed = func() []string { return query(t, primary.URL(database), "SELECT run FROM effects") }
-	b.faults = []fault{
+	b.faults = append(b.faults, []fault{
 		{"crash PostgreSQL", 0, func(random *rand.Rand) {
 			primary.Crash()
 			time.Sleep(between(random, 0, history.TTL))
@@ -57,7 +57,7 @@ func startPostgres(t testing.TB) backend {
 			primary, standby = standby, primary
 			startStandby()
 		}},
-	}
+	}...)
 	return b
 }
 

@@ -43,12 +43,28 @@ func startMasters(t testing.TB, n int, mayLose history.Loss) backend {
 		config: history.PodConfig{Redis: addresses(servers)}, servers: addresses(servers), recovery: gracePeriod,
 		faults: []fault{
 			pauseFault("pause Redis", servers),
+			fillFault(t, func() []*redistest.Server { return servers }),
 			{"restart Redis", 0, func(random *rand.Rand) { restart(random, (*redistest.Server).Kill) }},
 			{"restart Redis without data", mayLose, func(random *rand.Rand) {
 				restart(random, func(server *redistest.Server) { killAndErase(t, server) })
 			}},
 		},
 	}
+}
+
+// fillFault puts one master over its memory limit, so that it refuses new data.
+func fillFault(t testing.TB, masters func() []*redistest.Server) fault {
+	return fault{name: "fill Redis", inject: func(random *rand.Rand) {
+		client := pick(random, masters()).Client()
+		setLimit := func(bytes string) {
+			if err := client.ConfigSet(context.Background(), "maxmemory", bytes).Err(); err != nil {
+				t.Fatal(err)
+			}
+		}
+		setLimit("1")
+		persist(random)
+		setLimit("0") // no limit
+	}}
 }
 
 func killAndErase(t testing.TB, server *redistest.Server) {
@@ -71,6 +87,7 @@ func startSentinel(t testing.TB) backend {
 		config:  history.PodConfig{Redis: s.Addrs(), Master: s.Name()},
 		servers: append(s.Addrs(), addresses(s.Servers())...), recovery: gracePeriod,
 		faults: []fault{
+			fillFault(t, func() []*redistest.Server { return []*redistest.Server{s.Master()} }),
 			{"kill the master", allData, func(*rand.Rand) {
 				old := s.Master()
 				old.Kill()
@@ -94,6 +111,7 @@ func startCluster(t testing.TB) backend {
 		config: history.PodConfig{Redis: c.Addrs()}, servers: c.Addrs(),
 		recovery: 2 * history.TTL, // a dead pod can be granted the lock until its queue position expires
 		faults: []fault{
+			fillFault(t, c.Masters),
 			{"kill a master", allData, func(random *rand.Rand) {
 				key := pick(random, workloads).key
 				old := c.Owner(key)
@@ -131,8 +149,11 @@ func awaitReplica(t testing.TB, server *redistest.Server) {
 
 // startSideRedis starts a store for the features that another back end lacks.
 func startSideRedis(t testing.TB) backend {
-	addr := redistest.Start(t).Addr()
-	return backend{config: history.PodConfig{Redis: []string{addr}}, servers: []string{addr}}
+	servers := redistest.StartMasters(t, 1)
+	return backend{
+		config: history.PodConfig{Redis: addresses(servers)}, servers: addresses(servers),
+		faults: []fault{fillFault(t, func() []*redistest.Server { return servers })},
+	}
 }
 
 func addresses(servers []*redistest.Server) (list []string) {

@@ -27,10 +27,10 @@ func startZooKeeper(t testing.TB) backend {
 	b := startSideRedis(t)
 	b.servers, b.config.ZooKeeper = append(b.servers, ensemble.Addrs()...), ensemble.Addrs()
 	b.recovery = history.SessionTimeout + 2*tickTime
-	b.faults = []fault{
+	b.faults = append(b.faults, []fault{
 		pauseFault("pause a server", ensemble),
 		{"kill the leader", 0, func(random *rand.Rand) { restart(random, ensemble.Leader()) }},
 		{"kill a majority", 0, func(random *rand.Rand) { restart(random, ensemble.Except(pick(random, ensemble))...) }},
-	}
+	}...)
 	return b
 }

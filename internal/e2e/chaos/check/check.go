@@ -29,6 +29,7 @@ func All(h *history.History) (results []Result) {
 		{"responses", (*checker).responses},
 		{"resume", (*checker).resume},
 		{"effects", (*checker).effects},
+		{"results", (*checker).results},
 		{"budgets", (*checker).budgets},
 		{"recovery", (*checker).recovery},
 		{"progress", (*checker).progress},
@@ -63,8 +64,13 @@ func (c *checker) violation(format string, args ...any) {
 // data that prevents the conflict. If so, it counts the case.
 func (c *checker) excuse(data history.Loss, first, second *history.Run) bool {
 	between := history.Span{From: min(first.Arrived, second.Arrived), To: max(first.Started, second.Started)}
+	return c.excuseBy(between, func(f history.Fault) bool { return f.MayLose&data != 0 })
+}
+
+// excuseBy reports whether a matching fault overlaps a span. If so, it counts the case.
+func (c *checker) excuseBy(during history.Span, matches func(history.Fault) bool) bool {
 	for _, f := range c.Faults {
-		if f.MayLose&data != 0 && f.Overlaps(between) {
+		if matches(f) && f.Overlaps(during) {
 			c.Excused[f.Name]++
 			return true
 		}

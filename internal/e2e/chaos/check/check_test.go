@@ -40,6 +40,18 @@ func received(status int, cleanEnd bool, events ...string) history.History {
 	return history.History{Responses: []history.Response{{Request: req, Status: status, CleanEnd: cleanEnd, Events: events}}}
 }
 
+// retried returns a history in which run A on pod 0 succeeded, and a retry ended at 50 ms.
+func retried(status int, events ...string) history.History {
+	resp := received(status, true, events...).Responses[0]
+	resp.To = 50 * ms
+	return history.History{Runs: []*history.Run{{ID: "A", Request: resp.Request}}, Retries: []history.Retry{{RunID: "A", Last: resp}}}
+}
+
+func withKill(h history.History, pod int) history.History {
+	h.Faults = []history.Fault{{KilledPods: []int{pod}}}
+	return h
+}
+
 func TestChecks(t *testing.T) {
 	sequential := runs(history.Lock, run(1, 0, 30*ms), run(2, 40*ms, 70*ms))
 	overlapping := runs(history.Lock, run(1, 0, 50*ms), run(2, 40*ms, 70*ms))
@@ -79,6 +91,13 @@ func TestChecks(t *testing.T) {
 		{"effects", "two commits", history.History{Runs: transactions, Committed: []string{"A", "B"}}, 1, 0},
 		{"effects", "twice", sequential, 1, 0},
 		{"effects", "lost record", withFault(sequential, history.Records, 35*ms), 0, 1},
+		{"results", "replayed", retried(200, "A 0 k ann x", "A 1 k ann x"), 0, 0},
+		{"results", "rejected", retried(409), 1, 0},
+		{"results", "another run", retried(200, "B 0 k ann x", "B 1 k ann x"), 1, 0},
+		{"results", "lost record", withFault(retried(409), history.Records, 20*ms), 0, 1},
+		{"results", "record lost afterwards", withFault(retried(409), history.Records, 60*ms), 1, 0},
+		{"results", "pod killed", withKill(retried(409), 0), 0, 1},
+		{"results", "another pod killed", withKill(retried(409), 1), 1, 0},
 		{"budgets", "within the limit", history.History{Runs: overspent.Runs[1:]}, 0, 0},
 		{"budgets", "over the limit", overspent, 1, 0},
 		{"budgets", "lost count", withFault(overspent, history.Budgets, 0), 0, 1},

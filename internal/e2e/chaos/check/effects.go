@@ -32,6 +32,33 @@ func (c *checker) effectName(run *history.Run) string {
 	return run.Request.IdempotencyKey
 }
 
+// results checks that the retry of a successful request receives the same response.
+func (c *checker) results() {
+	runs := c.runsBy(func(run *history.Run) string { return run.ID })
+	for _, retry := range c.Retries {
+		c.Cases++
+		run, resp := runs[retry.RunID][0], retry.Last
+		if resp.Succeeded() && slices.Equal(resp.Events, events(run)) {
+			continue
+		}
+		losesResult := func(f history.Fault) bool {
+			// A transaction stores the result before the client receives it.
+			killed := slices.Contains(f.KilledPods, run.Pod) && run.Request.Route != history.Transaction
+			return killed || f.MayLose&history.Records != 0
+		}
+		if !c.excuseBy(history.Span{From: run.Arrived, To: resp.To}, losesResult) {
+			c.violation("request %s succeeded in %v, but its retry received %d %q instead of a replay", run.Request.Body.Text, run, resp.Status, resp.Reason)
+		}
+	}
+}
+
+func events(run *history.Run) (all []string) {
+	for step := range run.Request.Body.Steps {
+		all = append(all, run.Request.Event(run.ID, step))
+	}
+	return all
+}
+
 // budgets checks that no user had more runs than the limit of the route allows.
 func (c *checker) budgets() {
 	for user, runs := range c.runsBy(budgetName) {
@@ -50,7 +77,7 @@ func (c *checker) budgets() {
 
 func budgetName(run *history.Run) string {
 	switch run.Request.Route {
-	case history.Requests, history.Tokens, history.Concurrent:
+	case history.Requests, history.Rate, history.Tokens, history.Concurrent:
 		return run.Request.User
 	}
 	return ""

@@ -33,6 +33,7 @@ func (s Span) Overlaps(other Span) bool { return s.From <= other.To && other.Fro
 type History struct {
 	Runs      []*Run
 	Responses []Response
+	Retries   []Retry
 	Swaps     []Swap
 	Committed []string // IDs of the runs whose transactions have committed
 	Faults    []Fault
@@ -75,6 +76,12 @@ func (r Response) RunID() string {
 	return id
 }
 
+// A Retry repeats a successful request with an Idempotency-Key while no fault is active.
+type Retry struct {
+	RunID string   // run that produced the successful response
+	Last  Response // response to the last attempt
+}
+
 // A Swap is a read and a later write of the fenced register by one handler.
 type Swap struct {
 	Span
@@ -94,8 +101,9 @@ const (
 // A Fault is an injected fault, from its start to its repair.
 type Fault struct {
 	Span
-	Name     string
-	MayLose  Loss          // the exceptions that docs/guarantees.md states for this fault
-	Recovery time.Duration // time from the repair until all keys and pods had served again
-	Stuck    []string      // keys and pods that did not serve again in time
+	Name       string
+	MayLose    Loss // the exceptions that docs/guarantees.md states for this fault
+	KilledPods []int
+	Recovery   time.Duration // time from the repair until all keys and pods had served again
+	Stuck      []string      // keys and pods that did not serve again in time
 }

@@ -31,6 +31,7 @@ const (
 	Transaction Route = "transaction"
 	Resume      Route = "resume"
 	Requests    Route = "requests"
+	Rate        Route = "rate" // like Requests, but without a calendar limit
 	Tokens      Route = "tokens"
 	Concurrent  Route = "concurrent"
 )
@@ -78,6 +79,8 @@ func (c PodConfig) Supports(route Route) bool {
 	switch route {
 	case Transaction:
 		return c.Backend == "postgres"
+	case Rate: // With a Locker outside Redis, each pod counts separately during an outage.
+		return c.Backend != "postgres" && c.Backend != "zookeeper"
 	case Resume:
 		return c.Backend != "quorum"
 	}

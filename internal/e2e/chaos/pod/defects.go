@@ -24,6 +24,8 @@ func (p *product) addDefect(name string) {
 		}))
 	case "record":
 		p.recorder = forgetfulRecorder{p.recorder}
+	case "result":
+		p.recorder = claimOnlyRecorder{p.recorder}
 	}
 }
 
@@ -57,3 +59,18 @@ func (f forgetfulRecorder) Claim(w http.ResponseWriter, r *http.Request, e middl
 	e.Name = rand.Text()
 	return f.Recorder.Claim(w, r, e, fence)
 }
+
+// A claimOnlyRecorder never replaces a claim with the handler's response.
+type claimOnlyRecorder struct{ middleware.Recorder }
+
+func (c claimOnlyRecorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.Entry, fence uint64) (middleware.Claim, error) {
+	claim, err := c.Recorder.Claim(w, r, e, fence)
+	if claim == nil {
+		return nil, err
+	}
+	return endlessClaim{claim}, err
+}
+
+type endlessClaim struct{ middleware.Claim }
+
+func (endlessClaim) End(context.Context, error) (unsent bool) { return false }

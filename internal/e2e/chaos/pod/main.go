@@ -53,11 +53,11 @@ func main() {
 // the others use net/http.
 func routes(p *product, svc *service) http.Handler {
 	const window, tokensPerRun = 366 * 24 * time.Hour, 100
-	// Without a calendar limit, a pod counts on its own while Redis is unavailable.
+	// Without a calendar limit, a pod whose Locker is outside Redis counts on its own during an outage.
 	monthly := quota.Requests(1000, quota.PerMonth(nil))
-	limit := func(l quota.Limit) middleware.Option {
+	limit := func(limits ...quota.Limit) middleware.Option {
 		return middleware.WithQuota(quota.New(p.redis, user,
-			func(*http.Request) []quota.Limit { return []quota.Limit{l, monthly} },
+			func(*http.Request) []quota.Limit { return limits },
 			quota.WithEstimate(func(*http.Request, []byte) quota.Estimate { return quota.Estimate{Prompt: tokensPerRun} })))
 	}
 	features := map[history.Route][]middleware.Option{
@@ -68,9 +68,10 @@ func routes(p *product, svc *service) http.Handler {
 		history.Join:       {middleware.WithJoin(p.sharer)},
 		history.Replay:     {middleware.WithReplay(p.recorder)},
 		history.JoinReplay: {middleware.WithJoin(p.sharer), middleware.WithReplay(p.recorder), middleware.WithCaller(user)},
-		history.Requests:   {limit(quota.Requests(history.RunsPerBudget, window))},
-		history.Tokens:     {limit(quota.Tokens(history.RunsPerBudget*tokensPerRun, window))},
-		history.Concurrent: {limit(quota.Concurrent(history.ConcurrentRuns))},
+		history.Requests:   {limit(quota.Requests(history.RunsPerBudget, window), monthly)},
+		history.Rate:       {limit(quota.Requests(history.RunsPerBudget, window))},
+		history.Tokens:     {limit(quota.Tokens(history.RunsPerBudget*tokensPerRun, window), monthly)},
+		history.Concurrent: {limit(quota.Concurrent(history.ConcurrentRuns), monthly)},
 	}
 	if svc.config.Supports(history.Transaction) {
 		features[history.Transaction] = []middleware.Option{middleware.WithReplay(p.transactional)}
