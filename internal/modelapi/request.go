@@ -40,7 +40,7 @@ func ReadRequest(r *http.Request, body []byte) (Request, bool) {
 		Limited:    q.limited || q.isEmbedding(r),
 		Completion: saturatingProduct(q.maxOutput, answers),
 	}
-	if q.stream && q.acceptsStreamOptions(r) {
+	if encoded := r != nil && r.Header.Get("Content-Encoding") != ""; q.stream && !encoded && q.acceptsStreamOptions(r) {
 		request.body, request.edits = body, q.chat.options.edits
 	}
 	return request, true

@@ -11,7 +11,7 @@ import (
 // bodyChanged reports that the stream will have a usage chunk that the client did not ask for.
 func (s *spending) askForUsage(r *http.Request) (_ *http.Request, bodyChanged bool) {
 	body, length := s.request.WithUsage()
-	bodyChanged = body != nil && !s.budget.keepStreamOptions && r.Header.Get("Content-Encoding") == ""
+	bodyChanged = body != nil && !s.budget.keepStreamOptions
 	if !bodyChanged {
 		return r, false
 	}

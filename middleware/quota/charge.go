@@ -40,7 +40,7 @@ func (s *spending) cost(response modelapi.Result, cause error) int64 {
 	case response.Failed && s.isModel: // the stream began with an error
 		return s.prompt
 	default:
-		return s.ask.tokens
+		return s.ask.tokens + s.late.extraTokens()
 	}
 }
 

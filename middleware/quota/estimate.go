@@ -3,12 +3,10 @@ package quota
 import (
 	"errors"
 	"net/http"
-	"slices"
-	"strings"
 
 	"github.com/reqlock/reqlock/internal/modelapi"
+	"github.com/reqlock/reqlock/internal/reqbody"
 	"github.com/reqlock/reqlock/internal/reservations"
-	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 )
 
@@ -19,8 +17,8 @@ const unknownCompletion = 1024
 // formats of OpenAI, Anthropic and Gemini.
 //
 // Prompt is one token for every four bytes of text, plus 765 for each image, audio clip or file.
-// Completion is the request's output limit, or [Unknown], times the number of answers. Any other
-// body counts as text. A request without a body is estimated at zero.
+// Completion is the request's output limit, or [Unknown], times the number of answers. Uploaded files,
+// also in a multipart form, count 765 each. Any other body counts as text. A request without a body is estimated at zero.
 func EstimateOpenAI(r *http.Request, body []byte) Estimate {
 	if request, ok := modelapi.ReadRequest(r, body); ok {
 		return estimateByContent(request)
@@ -40,20 +38,20 @@ func estimateByLength(r *http.Request, body []byte) Estimate {
 	if size == 0 {
 		return Estimate{}
 	}
-	return Estimate{modelapi.TextTokens(size), Unknown}
+	return Estimate{inputTokens(r.Header, body, size), Unknown}
 }
 
 // estimate reads the request and sets the tokens to reserve.
 func (s *spending) estimate(r *http.Request, readBody func() ([]byte, error)) error {
-	var body []byte
-	var err error
-	if s.budget.estimate != nil || !isLargeUpload(r) {
-		body, err = readBody()
+	if late := newLateBody(r); late != nil && s.budget.estimate == nil {
+		s.late, s.prompt, s.ask.tokens = late, late.assumed, Estimate{late.assumed, Unknown}.reserved(s.ask.limits)
+		return nil
 	}
+	body, err := s.bodyForEstimate(r, readBody)
 	_, denied := errors.AsType[*middleware.DeniedError](err)
 	_, tooLarge := errors.AsType[*http.MaxBytesError](err)
-	if denied || tooLarge && r.ContentLength < 0 { // after other errors, the length is the estimate
-		return err
+	if denied || errors.Is(err, reqbody.ErrFull) || tooLarge && r.ContentLength < 0 {
+		return err // after other errors, the length is the estimate
 	}
 	s.request, s.isModel = modelapi.ReadRequest(r, body)
 	var e Estimate
@@ -69,13 +67,28 @@ func (s *spending) estimate(r *http.Request, readBody func() ([]byte, error)) er
 	return nil
 }
 
-// isLargeUpload reports whether r carries a large file and not JSON. Buffering such a body
-// would not improve the default estimate.
-func isLargeUpload(r *http.Request) bool {
-	contentType := r.Header.Get("Content-Type")
-	kind, _, _ := strings.Cut(contentType, "/")
-	isFile := slices.Contains([]string{"multipart", "audio", "image", "video"}, kind) || contentType == "application/octet-stream"
-	return isFile && r.ContentLength > keyfuncs.MaxBody
+// bodyForEstimate returns the part of the body that the estimate needs. The default estimate
+// reads only the start of an upload, and decompresses other bodies.
+func (s *spending) bodyForEstimate(r *http.Request, readBody func() ([]byte, error)) (start []byte, err error) {
+	switch custom := s.budget.estimate != nil; {
+	case custom && isRPCStream(r) && !reqbody.Received(r):
+		return peekFirstMessage(r)
+	case custom:
+		return readBody()
+	case declaresUpload(r.Header) && r.Header.Get("Content-Encoding") == "":
+		if start, err = peekUpload(r); err != nil || len(start) > 0 && isUpload(r.Header, start) {
+			return start, err
+		}
+	}
+	raw, err := readBody()
+	if err != nil {
+		return start, err
+	}
+	content, err := reqbody.Decompress(r, raw)
+	if err != nil {
+		return raw, err
+	}
+	return content, nil
 }
 
 // reserved returns the number of tokens to reserve.

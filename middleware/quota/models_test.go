@@ -213,5 +213,5 @@ func TestLargeUploadIsNotBuffered(t *testing.T) {
 	r.Header.Set("X-User", "u")
 	r.Header.Set("Content-Type", "multipart/form-data; boundary=b")
 	s.Config.Handler.ServeHTTP(httptest.NewRecorder(), r)
-	require.EqualValues(t, 5<<20+1024, guardtest.Await[lock.Reserved](t, &s.seen).Tokens)
+	require.EqualValues(t, 765+1024, guardtest.Await[lock.Reserved](t, &s.seen).Tokens)
 }

@@ -25,7 +25,8 @@ const Unknown = -1
 // WithEstimate sets the function that estimates the tokens to reserve. The default is
 // [EstimateOpenAI]. f is called concurrently, once for each request with a token limit, and must
 // not modify body. body is nil if the request has none, or if it is larger than 32 MiB or the
-// limit set by middleware.WithMaxBody.
+// limit set by middleware.WithMaxBody. For a gRPC or Connect stream of unknown length, the
+// Budget waits for the first message, and body contains only that message.
 func WithEstimate(f func(r *http.Request, body []byte) Estimate) Option {
 	return func(b *Budget) error {
 		b.estimate = f

@@ -18,7 +18,8 @@ import (
 type spending struct {
 	budget   *Budget
 	ask      ask
-	prompt   int64 // estimated input tokens
+	prompt   int64     // estimated input tokens
+	late     *lateBody // nil if the estimate is complete before the handler runs
 	request  modelapi.Request
 	isModel  bool // the request belongs to a known model API
 	reserved *Reservation
@@ -75,6 +76,9 @@ func (s *spending) Begin(w http.ResponseWriter, r *http.Request) (http.ResponseW
 	if !s.limitsTokens() {
 		return w, r
 	}
+	if s.late != nil {
+		s.late.ReadCloser, r.Body = r.Body, s.late
+	}
 	r, changed := s.askForUsage(r)
 	mode := modelapi.ReadAll
 	if changed {
@@ -102,6 +106,7 @@ func From(ctx context.Context) (*Reservation, bool) {
 // before it settles on another goroutine. Only the first call has an effect.
 func (s *spending) EndResponse(cause error) {
 	if s.tap != nil && !s.ended {
+		s.prompt += s.late.extraTokens()
 		s.ended, s.charge = true, s.prompt // applies if an outer writer panics during End
 		response := s.tap.End()
 		s.charge = s.cost(response, cause)

@@ -1,0 +1,85 @@
+package quota
+
+import (
+	"bytes"
+	"io"
+	"mime"
+	"mime/multipart"
+	"net/http"
+	"strings"
+
+	"github.com/reqlock/reqlock/internal/modelapi"
+	"github.com/reqlock/reqlock/internal/reqbody"
+)
+
+// hasType reports whether the Content-Type in h starts with one of the prefixes.
+func hasType(h http.Header, prefixes ...string) bool {
+	contentType := strings.ToLower(h.Get("Content-Type"))
+	for _, prefix := range prefixes {
+		if strings.HasPrefix(contentType, prefix) {
+			return true
+		}
+	}
+	return false
+}
+
+// declaresUpload reports whether h announces a file or a multipart form.
+func declaresUpload(h http.Header) bool {
+	return hasType(h, "multipart/", "audio/", "image/", "video/", "application/octet-stream", "application/pdf")
+}
+
+// isUpload reports whether a body with this header and start carries files. Most handlers decode
+// JSON of any Content-Type, so that header alone must not hide a prompt.
+func isUpload(h http.Header, start []byte) bool {
+	if !declaresUpload(h) {
+		return false
+	}
+	const space = " \t\r\n\xef\xbb\xbf" // with the bytes of a byte order mark
+	expected := `{"`
+	for _, c := range start {
+		if strings.IndexByte(space, c) >= 0 {
+			continue
+		}
+		if c != expected[0] {
+			return true
+		}
+		if expected = expected[1:]; expected == "" {
+			break
+		}
+	}
+	return len(start) == 0
+}
+
+// peekUpload reads as much of a declared upload as its estimate needs.
+func peekUpload(r *http.Request) ([]byte, error) {
+	if hasType(r.Header, "multipart/") {
+		return reqbody.PeekStart(r, reqbody.SmallBody)
+	}
+	return reqbody.PeekStart(r, 1)
+}
+
+// inputTokens estimates a body of size bytes that belongs to no model API, from its start. The
+// other bytes of a form count as the rest of its last visible part.
+func inputTokens(h http.Header, start []byte, size int64) int64 {
+	switch {
+	case !isUpload(h, start):
+		return modelapi.TextTokens(size)
+	case !hasType(h, "multipart/") || len(start) == 0:
+		return modelapi.MediaTokens
+	}
+	_, params, _ := mime.ParseMediaType(h.Get("Content-Type"))
+	var files, text int64
+	unread := size // bytes of text if the body is not a form at all
+	for parts := multipart.NewReader(bytes.NewReader(start), params["boundary"]); ; {
+		part, err := parts.NextRawPart()
+		if err != nil {
+			return files*modelapi.MediaTokens + modelapi.TextTokens(text+unread)
+		}
+		if part.FileName() != "" || declaresUpload(http.Header(part.Header)) {
+			files, unread = files+1, 0
+		} else {
+			n, _ := io.Copy(io.Discard, part) // fails if start ends inside the part
+			text, unread = text+n, size-int64(len(start))
+		}
+	}
+}
