@@ -19,6 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
@@ -220,7 +221,10 @@ func TestLockerEventsAreCountedAndLogged(t *testing.T) {
 	for _, e := range []lock.Event{lock.Lost{}, lock.Expired{}, lock.Expired{}, lock.BackendFailed{}, lock.BackendFailed{}, lock.BackendRecovered{}} {
 		m.Observer(nil)(t.Context(), e)
 	}
-	assert.Equal(t, samples{"leases_lost_total": 1, "leases_expired_total": 2, "backend_failures_total": 2, "backends_down": 1}, scrape(t, m))
+	assert.Equal(t, samples{
+		"leases_lost_total": 1, "leases_expired_total": 2, "backend_failures_total": 2, "backends_down": 1,
+		"body_memory_bytes": 0, "response_memory_bytes": 0, "memory_default_limit_bytes": float64(memlimit.DefaultLimit()),
+	}, scrape(t, m))
 	assert.Contains(t, logged.String(), "lease lost")
 }
 
@@ -261,4 +265,14 @@ func BenchmarkRequest(b *testing.B) {
 	}
 	run("off")
 	run("on", middleware.WithObserver(metrics.New().Observer(nil)))
+}
+
+func TestBodyMemoryGauge(t *testing.T) {
+	const body = `{"id":1}`
+	m, during := metrics.New(), 0.0
+	httplock.New(memlock.New(), keyfuncs.JSON("id"))(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		during = scrape(t, m)["body_memory_bytes"]
+	})).ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body)))
+	assert.EqualValues(t, len(body), during)
+	assert.Zero(t, scrape(t, m)["body_memory_bytes"])
 }
