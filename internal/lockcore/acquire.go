@@ -11,16 +11,41 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
+// finalAttemptGap limits the attempts of a crowd whose waits end one after another.
+const finalAttemptGap = 50 * time.Millisecond
+
 // keyState is shared by the callers in one key's queue. A new contender
 // continues the backoff of its predecessor, so a long queue costs the back end
 // no more than a single caller.
 type keyState struct {
-	reachable atomic.Bool // whether the back end answered the latest attempt
+	reachable   atomic.Bool  // whether the back end answered the latest attempt
+	reservation atomic.Int64 // the Ticket with which this process has reserved the key, or 0
 
 	// Only the contender uses these fields.
-	busyAttempts int       // consecutive attempts that found the key held
-	lastBusy     time.Time // the end of the latest such attempt
-	heldSince    time.Time // the start of this process's back-to-back leases
+	busyAttempts        int       // the backoff's count of attempts that found the key held; 0 after a grant
+	firstBusy, lastBusy time.Time // the ends of the first and the latest such attempt
+	next                bool      // whether the latest attempt returned ErrReserved
+	lastFinal           time.Time // the end of the latest attempt at a caller's deadline
+}
+
+// record updates the backoff with the result of an attempt.
+func (s *keyState) record(err error) {
+	wasNext := s.next
+	s.next = errors.Is(err, ErrReserved)
+	switch {
+	case err == nil:
+		s.busyAttempts = 0
+		s.reservation.Store(0)
+	case errors.Is(err, lock.ErrBusy):
+		s.lastBusy = time.Now()
+		if s.busyAttempts++; s.busyAttempts == 1 {
+			s.firstBusy = s.lastBusy
+		}
+	}
+	if s.next && !wasNext {
+		s.reservation.Store(s.firstBusy.UnixMicro())
+		s.busyAttempts = 1 // after the release, the key is idle until the next attempt
+	}
 }
 
 // Acquire implements [lock.Locker].
@@ -34,7 +59,11 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
-	ls, err := l.acquire(ctx, newCaller(key, o.WithDefaults()))
+	c := newCaller(key, o.WithDefaults())
+	ls, err := l.acquire(ctx, c)
+	if err != nil && !errors.Is(err, lock.ErrUnavailable) {
+		l.unreserve(ctx, c)
+	}
 	if ctx.Err() != nil {
 		if err == nil {
 			_ = ls.Release(ctx) // a failed release continues in the background
@@ -105,26 +134,27 @@ func (l *Locker) join(c *caller) (err error) {
 
 // contend tries to acquire the key until the caller's wait ends.
 func (l *Locker) contend(ctx context.Context, c *caller) (*lease, error) {
-	l.yield(ctx, c)
 	retry := c.turn.Waited() && c.state.busyAttempts > 0
-	for ; ; retry = true {
-		if retry && !l.waitForRetry(ctx, c) {
-			if err := l.checkAvailable(); err != nil {
-				return nil, err
-			}
-			return nil, &lock.BusyError{Err: lock.ErrBusy, Ahead: 1}
-		}
-		ls, err := l.leadAttempt(ctx, c)
-		if !errors.Is(err, lock.ErrBusy) {
-			c.state.busyAttempts = 0
+	for ; !retry || l.waitForRetry(ctx, c); retry = true {
+		if ls, err := l.leadAttempt(ctx, c); !errors.Is(err, lock.ErrBusy) {
 			return ls, err
 		}
-		c.state.busyAttempts++
-		c.state.lastBusy, c.state.heldSince = time.Now(), time.Time{}
 		if err := l.interruptRemoteHolder(ctx, c); err != nil {
 			return nil, err
 		}
 	}
+	if err := l.checkAvailable(); err != nil {
+		return nil, err
+	}
+	// The holder can have released the key since the latest poll.
+	polled := l.sessions == nil && c.state.lastBusy.Before(c.deadline)
+	if polled && ctx.Err() == nil && time.Since(c.state.lastFinal) >= finalAttemptGap {
+		if ls, err := l.leadAttempt(ctx, c); !errors.Is(err, lock.ErrBusy) {
+			return ls, err
+		}
+		c.state.lastFinal = time.Now()
+	}
+	return nil, &lock.BusyError{Err: lock.ErrBusy, Ahead: 1}
 }
 
 // waitForRetry reports whether the next attempt became due before the caller's
@@ -135,12 +165,4 @@ func (l *Locker) waitForRetry(ctx context.Context, c *caller) bool {
 	defer context.AfterFunc(l.lifetime, cancel)()
 	l.backend.Wait(ctx, c.key, c.state.busyAttempts, c.state.lastBusy)
 	return ctx.Err() == nil
-}
-
-// yield implements Config.Yield.
-func (l *Locker) yield(ctx context.Context, c *caller) {
-	if since := c.state.heldSince; !since.IsZero() && time.Since(since) > 10*l.config.Yield {
-		Sleep(ctx, l.config.Yield)
-		c.state.heldSince = time.Time{}
-	}
 }

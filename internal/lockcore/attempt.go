@@ -21,7 +21,12 @@ func (l *Locker) leadAttempt(ctx context.Context, c *caller) (ls *lease, err err
 	for led := false; !led && !errors.Is(err, lock.ErrUnavailable); {
 		_, err, _ = l.attempts.Do(c.key, func() (_ any, err error) {
 			led = true
+			abandoned := l.abandonedClaims(c.key)
 			ls, err = l.attempt(ctx, c)
+			if errors.Is(err, lock.ErrBusy) && l.releaseIfHolder(ctx, abandoned) {
+				ls, err = l.attempt(ctx, c)
+			}
+			c.state.record(err)
 			c.state.reachable.Store(!errors.Is(err, lock.ErrUnavailable))
 			return nil, err
 		})
@@ -61,7 +66,7 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 	}
 	claim := c.queued
 	if !claim.Waits {
-		claim = Claim{Key: c.key, Token: c.intent.newToken(), TTL: c.options.TTL, Waits: c.options.Wait > 0}
+		claim = Claim{Key: c.key, Token: c.intent.newToken(), TTL: c.options.TTL, Waits: c.options.Wait > 0, Ticket: c.ticket()}
 	}
 	callCtx, cancel := l.callContext(ctx)
 	defer cancel()
@@ -80,9 +85,6 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 	if err != nil {
 		l.releaseInBackground(claim)
 		return nil, l.unavailable(err)
-	}
-	if c.state.heldSince.IsZero() {
-		c.state.heldSince = sent
 	}
 	ls := newLease(ctx, l, c, claim, fence)
 	if !ls.start(sent) {

@@ -14,10 +14,11 @@ import (
 
 // A Claim is one attempt to hold a key, and the lock that results from it.
 type Claim struct {
-	Key   string
-	Token string // unique to the attempt; printable ASCII
-	TTL   time.Duration
-	Waits bool // whether the caller waits for a held key
+	Key    string
+	Token  string // unique to the attempt; printable ASCII
+	TTL    time.Duration
+	Waits  bool   // whether the caller waits for a held key
+	Ticket Ticket // the priority in a FairBackend
 }
 
 // A Backend stores locks. Its methods are called concurrently and must return

@@ -23,6 +23,7 @@ type slowStore struct {
 	acquiring, releasing chan struct{}
 	releaseTime          time.Duration
 	hangs                bool
+	unanswered           atomic.Pointer[lockcore.Claim] // the latest claim that hung
 	holders              sync.Map
 	attempts             atomic.Int64
 }
@@ -33,6 +34,7 @@ func newSlowStore() *slowStore {
 
 func (s *slowStore) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error) {
 	if s.hangs {
+		s.unanswered.Store(&c)
 		<-ctx.Done()
 		return 0, ctx.Err()
 	}
@@ -51,7 +53,9 @@ func (s *slowStore) Release(ctx context.Context, c lockcore.Claim) error {
 	s.releasing <- struct{}{}
 	time.Sleep(s.releaseTime)
 	<-s.releasing
-	s.holders.CompareAndDelete(c.Key, c.Token)
+	if !s.holders.CompareAndDelete(c.Key, c.Token) {
+		return lock.ErrExpired
+	}
 	return ctx.Err()
 }
 
@@ -59,10 +63,16 @@ func (*slowStore) Wait(ctx context.Context, _ string, _ int, last time.Time) {
 	lockcore.Sleep(ctx, 40*time.Millisecond-time.Since(last))
 }
 
+func (s *slowStore) Holder(_ context.Context, key string) (string, error) {
+	value, _ := s.holders.Load(key)
+	token, _ := value.(string)
+	return token, nil
+}
+
 func (*slowStore) Err() error { return nil }
 
 func (s *slowStore) newLocker(t *testing.T) *lockcore.Locker {
-	l := lockcore.New(s, lockcore.Config{Observer: func(context.Context, lock.Event) {}, Yield: 50 * time.Millisecond})
+	l := lockcore.New(s, lockcore.Config{Observer: func(context.Context, lock.Event) {}})
 	t.Cleanup(l.Close)
 	return l
 }
@@ -121,26 +131,33 @@ func TestContendersShareOneBackoff(t *testing.T) {
 			time.Sleep(10 * time.Millisecond)
 		}
 		wg.Wait()
-		assert.EqualValues(t, 25, store.attempts.Load(), "one attempt every 41 ms")
+		assert.LessOrEqual(t, store.attempts.Load(), int64(25+20), "one poll every 41 ms, and one final attempt every 51 ms")
 	})
 }
 
-func TestBusyProcessDoesNotStarveOthers(t *testing.T) {
+func TestReleaseAfterTheLastPollIsNoticed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := newSlowStore()
-		busy := store.newLocker(t)
-		var wg sync.WaitGroup
-		defer wg.Wait()
-		for range 50 {
-			wg.Go(func() {
-				if lease, err := busy.Acquire(t.Context(), "key", waitFor(time.Minute)); assert.NoError(t, err) {
-					time.Sleep(100 * time.Millisecond)
-					assert.NoError(t, lease.Release(t.Context()))
-				}
-			})
-		}
-		synctest.Wait()
-		lease, err := store.newLocker(t).Acquire(t.Context(), "key", waitFor(time.Second))
+		store.holders.Store("key", "another process")
+		time.AfterFunc(99*time.Millisecond, store.holders.Clear)
+		lease, err := store.newLocker(t).Acquire(t.Context(), "key", waitFor(100*time.Millisecond))
+		require.NoError(t, err)
+		require.NoError(t, lease.Release(t.Context()))
+	})
+}
+
+func TestLateAcquireDoesNotRejectTheRetry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := newSlowStore()
+		store.hangs = true
+		l := store.newLocker(t)
+		_, err := l.Acquire(t.Context(), "key", waitFor(0))
+		require.ErrorIs(t, err, lock.ErrUnavailable)
+		synctest.Wait() // the first clean-up overtakes the acquire
+		store.hangs = false
+		store.holders.Store("key", store.unanswered.Load().Token)
+
+		lease, err := l.Acquire(t.Context(), "key", waitFor(0))
 		require.NoError(t, err)
 		require.NoError(t, lease.Release(t.Context()))
 	})

@@ -2,6 +2,7 @@ package lockcore
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"sync"
 	"time"
@@ -9,13 +10,19 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-const (
-	probeInterval = 100 * time.Millisecond
+// quietPeriod is how long a server must work before its outage counts as over. It
+// keeps a server that fails some calls from flooding the log.
+const quietPeriod = time.Second
 
-	// quietPeriod is how long a server must work before its outage counts as
-	// over. It keeps a server that fails some calls from flooding the log.
-	quietPeriod = time.Second
-)
+// ErrPartialOutage is the result of a probe if the server fails some kinds of
+// calls. The outage continues, but the circuit breaker stays closed.
+var ErrPartialOutage = errors.New("the server fails some calls")
+
+// ProbeInterval returns the time between two probes in an outage that began at
+// start. The interval grows slowly, so that a short outage ends promptly.
+func ProbeInterval(start time.Time) time.Duration {
+	return min(max(time.Since(start)/10, 100*time.Millisecond), quietPeriod/2)
+}
 
 // Health is the circuit breaker of one server. It also reports each outage
 // once, with [lock.BackendFailed] and [lock.BackendRecovered]. A failed call
@@ -91,23 +98,34 @@ func (h *Health) Succeeded(ctx context.Context) {
 }
 
 func (h *Health) probeUntilReachable() {
-	for wasOpen := false; ; wasOpen = true {
+	start := time.Now()
+	for repeated := false; ; repeated = true {
+		next := time.Now().Add(ProbeInterval(start))
 		ctx, cancel := context.WithTimeout(h.lifetime, h.timeout)
-		err := h.probe(ctx)
+		failing := h.recordProbe(h.probe(ctx))
 		cancel()
-		h.mu.Lock()
-		if h.answered {
-			err = nil // the server is only slow
-		}
-		h.probeErr, h.probing = err, err != nil
-		h.mu.Unlock()
-		if err == nil && wasOpen && Sleep(h.lifetime, quietPeriod) {
+		if !failing && repeated && Sleep(h.lifetime, quietPeriod) && h.Err() == nil {
 			h.Succeeded(h.lifetime) // an idle process reports the recovery, too
 		}
-		if err == nil || !Sleep(h.lifetime, probeInterval) {
+		if !failing || !Sleep(h.lifetime, time.Until(next)) {
 			return
 		}
 	}
+}
+
+// recordProbe reports whether the outage continues.
+func (h *Health) recordProbe(err error) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	switch {
+	case errors.Is(err, ErrPartialOutage):
+		h.probeErr, h.lastFailure, h.answered = nil, time.Now(), false
+	case err == nil, h.answered: // a server that answers other calls is only slow
+		h.probeErr, h.probing = nil, false
+	default:
+		h.probeErr = err
+	}
+	return h.probing
 }
 
 // Close stops the probe.

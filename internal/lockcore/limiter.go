@@ -70,3 +70,10 @@ func (lim *limiter) free() {
 		<-lim.slots
 	}
 }
+
+// drain waits until no call is in flight, for at most timeout.
+func (lim *limiter) drain(timeout time.Duration) {
+	for start := time.Now(); len(lim.slots) > 0 && time.Since(start) < timeout; {
+		time.Sleep(time.Millisecond)
+	}
+}

@@ -35,17 +35,12 @@ type Config struct {
 	Name     string        // the public package's name, for error messages
 	Observer lock.Observer // the receiver of lock.Lost events
 	Timeout  time.Duration // the limit of each Backend call except Wait; 0 selects CallTimeout
-
-	// Yield is how long the Locker leaves a key free after its own callers have
-	// held the key back to back for ten times as long. A back end without a
-	// queue needs this pause, because a busy process would otherwise starve the
-	// processes that poll. Zero disables the pause.
-	Yield time.Duration
 }
 
 // A Locker implements [lock.Locker] on a [Backend].
 type Locker struct {
 	config   Config
+	created  time.Time
 	backend  Backend
 	sessions SessionBackend // backend, or nil if it has no sessions
 	queue    turn.Queue[string, *caller]
@@ -56,18 +51,22 @@ type Locker struct {
 	stop     context.CancelFunc
 	cleaners sync.WaitGroup
 
-	mu       sync.Mutex
-	leases   map[*lease]struct{}
-	cleanups int // the number of background releases
+	breakerPoller chan struct{} // the semaphore that lets only one clean-up poll Backend.Err
+
+	mu        sync.Mutex
+	leases    map[*lease]struct{}
+	abandoned map[string][]Claim // the claims with a background release, by key
+	cleanups  int                // the number of those claims
 }
 
 // New returns a Locker. The caller must close it.
 func New(backend Backend, config Config) *Locker {
 	config.Timeout = cmp.Or(config.Timeout, CallTimeout)
-	l := &Locker{config: config, backend: backend, leases: make(map[*lease]struct{})}
+	l := &Locker{config: config, created: time.Now(), backend: backend, leases: make(map[*lease]struct{}), abandoned: make(map[string][]Claim)}
 	l.sessions, _ = backend.(SessionBackend)
 	l.lifetime, l.stop = context.WithCancel(context.Background())
 	l.limiter.slots = make(chan struct{}, maxInFlight)
+	l.breakerPoller = make(chan struct{}, 1)
 	l.queue.Quit = func(*caller) <-chan struct{} { return l.lifetime.Done() }
 	return l
 }
@@ -84,6 +83,7 @@ func (l *Locker) Close() {
 		ls.lose(lock.ErrExpired)
 	}
 	l.cleaners.Wait()
+	l.limiter.drain(CallTimeout) // an attempt in flight must still release its key
 }
 
 // checkAvailable returns an error if a call to the back end is certain to fail.

@@ -13,6 +13,9 @@ const (
 	// checks for an interrupt. Other holders check after each renewal.
 	interruptPoll = 200 * time.Millisecond
 
+	// upkeepTick aligns the timers of all leases, so that their calls share round trips.
+	upkeepTick = 50 * time.Millisecond
+
 	// maxRenewalRetry is the longest pause after a failed renewal.
 	maxRenewalRetry = 250 * time.Millisecond
 )
@@ -29,8 +32,11 @@ func (ls *lease) nextUpkeep() time.Duration {
 	if delay <= 0 {
 		return Jitter(min(ls.claim.TTL/20, maxRenewalRetry))
 	}
+	now := time.Since(ls.locker.created)
+	tick := min(ls.claim.TTL/100, upkeepTick)
+	delay = (now + delay + tick).Truncate(tick) - now
 	if ls.caller.intent != (intent{}) && ls.ctx.Err() == nil {
-		return min(delay, interruptPoll)
+		return min(delay, interruptPoll-now%upkeepTick)
 	}
 	return delay
 }

@@ -25,6 +25,7 @@ type backend struct {
 	acquires                                *batcher[lockcore.Claim, map[string]grant]
 	reads                                   *batcher[lockcore.Claim, map[string]lockRow]
 	extends, releases, contends, interrupts *batcher[lockcore.Claim, []string]
+	reserves, unreserves                    *batcher[lockcore.Claim, [][]byte]
 }
 
 func startBackend(w *workers, db *database, c config) *backend {
@@ -40,6 +41,8 @@ func startBackend(w *workers, db *database, c config) *backend {
 		releases:   startBatcher(w, db, newGate(1), table.updater(releaseSQL)),
 		contends:   startBatcher(w, db, newGate(1), table.updater(contendSQL)),
 		interrupts: startBatcher(w, db, newGate(1), table.updater(interruptSQL)),
+		reserves:   startBatcher(w, db, newGate(1), table.reservationWriter(reserveSQL)),
+		unreserves: startBatcher(w, db, newGate(1), table.reservationWriter(unreserveSQL)),
 	}
 	w.start(b.listener.run)
 	w.start(func(ctx context.Context) { sweepPeriodically(ctx, b.expireLeases) })
@@ -54,8 +57,9 @@ func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error)
 	}
 	g, granted := grants[c.Token]
 	if !granted {
-		return 0, lock.ErrBusy
+		return 0, b.reserve(ctx, c)
 	}
+	b.useReservation(ctx, c)
 	if g.tookOver {
 		lockcore.Notify(ctx, b.config.observer, lock.Expired{Name: c.Key})
 	}

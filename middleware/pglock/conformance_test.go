@@ -60,3 +60,9 @@ func TestInspector(t *testing.T) {
 	pool := migrated(t, pgtest.Database(t))
 	inspecttest.Run(t, open(t, pool), open(t, pool))
 }
+
+func TestFairnessBehindPgBouncer(t *testing.T) {
+	t.Parallel()
+	pool := migrated(t, pgtest.Bouncer(t, pgtest.Database(t)))
+	guardtest.Fairness(t, open(t, pool), open(t, pool))
+}

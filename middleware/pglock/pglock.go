@@ -15,7 +15,6 @@ package pglock
 import (
 	"context"
 	"errors"
-	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
 
@@ -23,13 +22,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-const (
-	// lockConns is the number of connections for statements. The listener has one more.
-	lockConns = 3
-
-	// yield gives other processes a chance at a key that this process keeps busy.
-	yield = 50 * time.Millisecond
-)
+// lockConns is the number of connections for statements. The listener has one more.
+const lockConns = 3
 
 // A Locker holds leases as rows in PostgreSQL. Create one per process. Its methods are
 // safe for concurrent use.
@@ -63,7 +57,7 @@ func New(pool *pgxpool.Pool, opts ...Option) (*Locker, error) {
 	}
 	l := &Locker{db: db, workers: newWorkers()}
 	l.backend = startBackend(l.workers, db, c)
-	l.core = lockcore.New(l.backend, lockcore.Config{Name: "pglock", Observer: c.observer, Timeout: c.timeout, Yield: yield})
+	l.core = lockcore.New(l.backend, lockcore.Config{Name: "pglock", Observer: c.observer, Timeout: c.timeout})
 	return l, nil
 }
 

@@ -14,10 +14,12 @@ import (
 )
 
 // In these statements, %[1]s is the table. The parameters are arrays with one element
-// per claim: $1 has the IDs, $2 the tokens, $3 the TTLs in microseconds and $4 the keys.
+// per claim: $1 has the IDs, $2 the tokens, $3 the TTLs in microseconds, $4 the keys and
+// $5 the tickets.
 // Every statement locks its rows in the order of their IDs, so batches cannot deadlock.
 const (
-	// The first WHERE clause only avoids a write for a busy key; the second one decides.
+	// The first WHERE clause respects reservations and avoids a write for a busy key. The
+	// clause of ON CONFLICT decides whether the key is free.
 	// Both accept the claim's own token, so that the statement can be repeated.
 	//
 	// A handler's transaction pins its row with FOR KEY SHARE when it saves a response.
@@ -26,8 +28,11 @@ const (
 	acquireSQL = `
 INSERT INTO %[1]s AS l (id, key, token, fence, acquired_at, expires_at)
 SELECT id, key, token, extract(epoch FROM now()) * 1000000, now(), now() + ttl * interval '1 microsecond'
-FROM unnest($1::bytea[], $2::text[], $3::bigint[], $4::bytea[]) AS claim (id, token, ttl, key)
+FROM unnest($1::bytea[], $2::text[], $3::bigint[], $4::bytea[], $5::bigint[]) AS claim (id, token, ttl, key, ticket)
 WHERE id <> ALL (ARRAY(SELECT id FROM %[1]s WHERE id = ANY ($1) AND token <> ALL ($2) AND expires_at > now()))
+	AND (SELECT fence > 0 AND expires_at > now() AND ticket NOT BETWEEN 1 AND fence
+			AND NOT EXISTS (SELECT FROM %[1]s WHERE id = claim.id AND token = claim.token)
+		FROM %[1]s WHERE id = claim.id || decode('00', 'hex')) IS NOT TRUE
 ORDER BY id
 ON CONFLICT (id) DO UPDATE SET
 	token = excluded.token,
@@ -110,9 +115,9 @@ func (t lockTable) scanStatement(settings, sql string) statement {
 // acquire returns the grants by token.
 func (t lockTable) acquire(ctx context.Context, claims []lockcore.Claim) (grants map[string]grant, err error) {
 	ids, tokens, ttls := claimArrays(claims)
-	keys := make([][]byte, len(claims))
+	keys, tickets := make([][]byte, len(claims)), make([]int64, len(claims))
 	for i, c := range claims {
-		keys[i] = []byte(c.Key)
+		keys[i], tickets[i] = []byte(c.Key), int64(c.Ticket)
 	}
 	s := t.statement(byIndex+","+durable, acquireSQL)
 	s.inserts = true
@@ -125,7 +130,7 @@ func (t lockTable) acquire(ctx context.Context, claims []lockcore.Claim) (grants
 			return nil
 		})
 		return err
-	}, ids, tokens, ttls, keys)
+	}, ids, tokens, ttls, keys, tickets)
 	return grants, err
 }
 

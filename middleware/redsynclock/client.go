@@ -8,29 +8,32 @@ import (
 )
 
 // A mutexClient is the client behind redsync's go-redis pool. It passes the
-// three commands that a Mutex sends through [call].
+// three commands that a Mutex sends through [server.send].
 type mutexClient struct {
 	redis.UniversalClient
 	server *server
 }
 
 func (c mutexClient) SetNX(ctx context.Context, name string, token any, ttl time.Duration) *redis.BoolCmd {
-	return redis.NewBoolResult(call(ctx, c.server, func(ctx context.Context) (bool, error) {
-		if f, ok := ctx.Value(fenceRequestKey{}).(*fenceRequest); ok {
-			return f.setNX(ctx, c.UniversalClient, name, token, ttl)
-		}
-		return c.UniversalClient.SetNX(ctx, name, token, ttl).Result()
-	}))
+	set := redis.NewBoolCmd(ctx, "set", name, token, "px", ttl.Milliseconds(), "nx")
+	return redis.NewBoolResult(ctx.Value(attemptKey{}).(*attempt).send(ctx, c.server, name, set))
 }
 
 func (c mutexClient) EvalSha(ctx context.Context, hash string, keys []string, args ...any) *redis.Cmd {
-	return redis.NewCmdResult(call(ctx, c.server, func(ctx context.Context) (any, error) {
-		return c.UniversalClient.EvalSha(ctx, hash, keys, args...).Result()
-	}))
+	return c.server.do(ctx, keys[0], scriptCmd(ctx, "evalsha", hash, keys, args...))
 }
 
-func (c mutexClient) Eval(ctx context.Context, script string, keys []string, args ...any) *redis.Cmd {
-	return redis.NewCmdResult(call(ctx, c.server, func(ctx context.Context) (any, error) {
-		return c.UniversalClient.Eval(ctx, script, keys, args...).Result()
-	}))
+func (c mutexClient) Eval(ctx context.Context, source string, keys []string, args ...any) *redis.Cmd {
+	return c.server.do(ctx, keys[0], scriptCmd(ctx, "eval", source, keys, args...))
+}
+
+// scriptCmd builds an EVAL or EVALSHA command.
+func scriptCmd(ctx context.Context, command, script string, keys []string, args ...any) *redis.Cmd {
+	words := append(make([]any, 0, 3+len(keys)+len(args)), command, script, len(keys))
+	for _, key := range keys {
+		words = append(words, key)
+	}
+	cmd := redis.NewCmd(ctx, append(words, args...)...)
+	cmd.SetFirstKeyPos(3)
+	return cmd
 }

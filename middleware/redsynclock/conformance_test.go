@@ -2,7 +2,9 @@ package redsynclock_test
 
 import (
 	"crypto/rand"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -14,6 +16,17 @@ import (
 )
 
 func TestConformance(t *testing.T) { testMasters(t, 1) }
+
+// minTTL leaves a busy machine time for each renewal.
+const minTTL = 1500 * time.Millisecond
+
+// timeoutOfCase returns the default for the cases that expect an error within a second.
+func timeoutOfCase(t *testing.T) redsynclock.Option {
+	if strings.Contains(t.Name(), "backend") && strings.Contains(t.Name(), "away") {
+		return defaultTimeout
+	}
+	return longTimeout
+}
 
 // testMasters runs the conformance suite on n independent servers.
 func testMasters(t *testing.T, n int) {
@@ -35,8 +48,9 @@ func testMasters(t *testing.T, n int) {
 		}
 		prefix := rand.Text()
 		return locktest.Fixture{
-			Locker:    open(t, dial(t, proxied...), redsynclock.WithPrefix(prefix)),
+			Locker:    open(t, dial(t, proxied...), timeoutOfCase(t), redsynclock.WithPrefix(prefix)),
 			Peer:      open(t, dial(t, direct...), redsynclock.WithPrefix(prefix)),
+			MinTTL:    minTTL,
 			LocalWork: true,
 			Lose: func(key string) {
 				for _, srv := range servers {

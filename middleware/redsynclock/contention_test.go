@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
@@ -78,4 +79,10 @@ func TestCrowdCostsAboutAsMuchAsOneWaiter(t *testing.T) {
 	t.Logf("commands: 1 waiter %d, 200 waiters %d, 200 tries %d", one, waiting, trying)
 	assert.LessOrEqual(t, waiting, 2*one)
 	assert.LessOrEqual(t, trying, 2*one)
+}
+
+func TestFairness(t *testing.T) {
+	t.Parallel()
+	clients := dial(t, redistest.Start(t).Addr())
+	guardtest.Fairness(t, open(t, clients), open(t, clients))
 }

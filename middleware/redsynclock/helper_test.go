@@ -21,6 +21,9 @@ const (
 	prefix   = "reqlock:mutex:"
 )
 
+// Tests use longTimeout unless they wait for a timeout, so a busy machine is not an outage.
+var longTimeout, defaultTimeout = redsynclock.WithTimeout(patience), redsynclock.WithTimeout(redsynclock.DefaultTimeout)
+
 func TestMain(m *testing.M) {
 	logging.Disable()
 	// After failed dials, go-redis sleeps for a second before it notices Close.
@@ -32,17 +35,21 @@ func ignoreEvents(context.Context, lock.Event) {}
 // dial returns one client with default options for each address.
 func dial(t testing.TB, addrs ...string) (clients []redis.UniversalClient) {
 	for _, addr := range addrs {
-		client := redis.NewClient(&redis.Options{Addr: addr})
-		t.Cleanup(func() { _ = client.Close() })
-		clients = append(clients, client)
+		clients = append(clients, dialWith(t, &redis.Options{Addr: addr})...)
 	}
 	return clients
+}
+
+func dialWith(t testing.TB, o *redis.Options) []redis.UniversalClient {
+	client := redis.NewClient(o)
+	t.Cleanup(func() { _ = client.Close() })
+	return []redis.UniversalClient{client}
 }
 
 // open returns a Locker on one client, or on a quorum of several.
 func open(t testing.TB, clients []redis.UniversalClient, opts ...redsynclock.Option) (l *redsynclock.Locker) {
 	t.Helper()
-	opts = append([]redsynclock.Option{redsynclock.WithObserver(ignoreEvents)}, opts...)
+	opts = append([]redsynclock.Option{redsynclock.WithObserver(ignoreEvents), longTimeout}, opts...)
 	var err error
 	if len(clients) == 1 {
 		l, err = redsynclock.New(clients[0], opts...)
@@ -60,6 +67,15 @@ func hold(t testing.TB, l lock.Locker, key string) lock.Lease {
 	lease, err := l.Acquire(t.Context(), key, lock.Options{TTL: longTTL, Wait: patience})
 	require.NoError(t, err)
 	return lease
+}
+
+// lockOnce acquires a key without waiting, and releases it.
+func lockOnce(t testing.TB, l lock.Locker, key string) error {
+	lease, err := l.Acquire(t.Context(), key, lock.Options{TTL: longTTL})
+	if err != nil {
+		return err
+	}
+	return lease.Release(t.Context())
 }
 
 // holdAfterOutage is like hold, but retries while Redis is unavailable.

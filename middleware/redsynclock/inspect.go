@@ -65,7 +65,7 @@ func (b *backend) Holders(ctx context.Context, keys []string) (map[string]listin
 	return holders, err
 }
 
-// scan does not use [call], because an ACL that forbids SCAN is not an outage.
+// scan does not use [server.send], because an ACL that forbids SCAN is not an outage.
 func (srv *server) scan(ctx context.Context, prefix string, found func(name string)) error {
 	shards, err := withTimeout(ctx, srv.timeout, srv.shards)
 	if err != nil {

@@ -27,12 +27,13 @@ func (b *backend) Holder(ctx context.Context, key string) (holder string, err er
 // a later holder. The marker lasts for the rest of the current TTL, in which
 // the holder must renew.
 func (b *backend) Interrupt(ctx context.Context, key, token string) error {
-	_, err := callAll(ctx, b.servers, func(ctx context.Context, client redis.Cmdable) (string, error) {
-		left, err := client.PTTL(ctx, b.names.mutex(key)).Result()
+	mutex, marker := b.names.mutex(key), b.names.interrupt(token)
+	_, err := callAll(b.servers, func(srv *server) (any, error) {
+		left, err := srv.do(ctx, mutex, redis.NewCmd(ctx, "pttl", mutex)).Int64()
 		if err != nil || left <= 0 {
-			return "", err
+			return nil, err
 		}
-		return client.Set(ctx, b.names.interrupt(token), "1", left).Result()
+		return srv.do(ctx, marker, redis.NewCmd(ctx, "set", marker, "1", "px", left)).Result()
 	})
 	return err
 }
@@ -44,8 +45,8 @@ func (b *backend) Interrupted(ctx context.Context, c lockcore.Claim) (bool, erro
 
 // get returns the values of a Redis key on the servers that have it.
 func (b *backend) get(ctx context.Context, name string) ([]string, error) {
-	values, err := callAll(ctx, b.servers, func(ctx context.Context, client redis.Cmdable) (string, error) {
-		value, err := client.Get(ctx, name).Result()
+	values, err := callAll(b.servers, func(srv *server) (string, error) {
+		value, err := srv.do(ctx, name, redis.NewCmd(ctx, "get", name)).Text()
 		if errors.Is(err, redis.Nil) {
 			return "", nil
 		}

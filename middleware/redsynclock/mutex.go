@@ -13,7 +13,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// backend implements [lockcore.Backend] with redsync.
+// backend implements [lockcore.FairBackend] with redsync.
 type backend struct {
 	redsync *redsync.Redsync
 	servers quorum
@@ -21,11 +21,15 @@ type backend struct {
 	backoff lockcore.Backoff
 }
 
+var _ lockcore.FairBackend = (*backend)(nil)
+
 func newBackend(clients []redis.UniversalClient, c config) *backend {
 	b := &backend{names: names{c.prefix}, backoff: c.backoff}
+	w := &warnings{observer: c.observer}
 	var pools []redsyncredis.Pool
 	for _, client := range clients {
-		srv := newServer(client, c)
+		srv := newServer(client, c, w)
+		srv.inQuorum = len(clients) > 1
 		b.servers = append(b.servers, srv)
 		pools = append(pools, goredis.NewPool(mutexClient{client, srv}))
 	}
@@ -46,16 +50,15 @@ func (b *backend) mutex(c lockcore.Claim) *redsync.Mutex {
 }
 
 func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error) {
-	var request fenceRequest
-	if len(b.servers) == 1 { // independent masters have no common counter
-		request.counter = b.names.fence(c.Key)
-		ctx = context.WithValue(ctx, fenceRequestKey{}, &request)
-	}
-	err := b.mutex(c).TryLockContext(ctx)
+	a := &attempt{backend: b, claim: c}
+	err := b.mutex(c).TryLockContext(context.WithValue(ctx, attemptKey{}, a))
 	if err == nil {
-		return request.fence, nil
+		return a.fence, nil
 	}
 	if v := countVotes(err); v.taken > 0 && !b.servers.blockedBy(v.failed) {
+		if a.reserved.Load() {
+			return 0, lockcore.ErrReserved
+		}
 		return 0, lock.ErrBusy
 	}
 	return 0, err

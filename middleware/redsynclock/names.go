@@ -39,6 +39,21 @@ func (n names) fence(key string) string {
 	return n.prefix + "{" + hashTag(n.mutex(key)) + "}" + fenceSuffix
 }
 
+// reservation returns a name in the Cluster slot of the mutex. It ends like a
+// fence, so that all released versions know that it is not a mutex.
+func (n names) reservation(key string) string {
+	name := n.mutex(key)
+	if tag := hashTag(name); tag != name { // other keys can have the same tag
+		return n.prefix + "{" + tag + "}" + key + ":next" + fenceSuffix
+	}
+	return n.prefix + "{" + name + "}:next" + fenceSuffix
+}
+
+// probe returns the name of a key that never exists, in the Cluster slot of name.
+func (n names) probe(name string) string {
+	return n.prefix + "{" + hashTag(name) + "}:probe" + fenceSuffix
+}
+
 func (n names) interrupt(token string) string { return n.prefix + token + interruptSuffix }
 
 // hashTag returns a hash tag that selects the Cluster slot of name.

@@ -10,6 +10,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
+const defaultTimeout = 600 * time.Millisecond
+
 // An Option configures [New] or [NewQuorum]. If an option is repeated, the last
 // one applies.
 type Option func(*config) error
@@ -27,7 +29,7 @@ func newConfig(opts []Option) (config, error) {
 	c := config{
 		prefix:   "reqlock:mutex:",
 		backoff:  lockcore.Backoff{Min: 10 * time.Millisecond, Max: 200 * time.Millisecond},
-		timeout:  600 * time.Millisecond,
+		timeout:  defaultTimeout,
 		observer: lock.LogTo(nil),
 	}
 	var errs []error
@@ -82,8 +84,9 @@ func WithTimeout(d time.Duration) Option {
 	}
 }
 
-// WithObserver sets the receiver of [lock.Lost], [lock.BackendFailed] and
-// [lock.BackendRecovered]. It replaces the default, lock.LogTo(nil).
+// WithObserver sets the receiver of [lock.Lost], [lock.Degraded],
+// [lock.BackendFailed] and [lock.BackendRecovered]. It replaces the default,
+// lock.LogTo(nil).
 func WithObserver(o lock.Observer) Option {
 	return func(c *config) error {
 		if o == nil {

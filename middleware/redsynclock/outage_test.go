@@ -2,6 +2,7 @@ package redsynclock_test
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"strconv"
 	"testing"
@@ -33,7 +34,7 @@ func TestOutageIs503WithinASecond(t *testing.T) {
 			t.Parallel()
 			srv := redistest.Start(t)
 			var events guardtest.Events
-			l := open(t, dial(t, srv.Addr()), redsynclock.WithObserver(events.Observe))
+			l := open(t, dial(t, srv.Addr()), defaultTimeout, redsynclock.WithObserver(events.Observe))
 			pod := httplock.New(l, keyfuncs.Query("key"), middleware.WithMaxQueue(2))(http.NotFoundHandler())
 			require.Equal(t, http.StatusNotFound, post(pod, "/?key=0").Code)
 
@@ -56,23 +57,23 @@ func TestOutageIs503WithinASecond(t *testing.T) {
 }
 
 // openBehindProxy returns a Locker that has connected and loaded its scripts.
-func openBehindProxy(t *testing.T) (*redsynclock.Locker, *redistest.Server, *redistest.Proxy) {
+func openBehindProxy(t *testing.T, opts ...redsynclock.Option) (*redsynclock.Locker, *redistest.Server, *redistest.Proxy) {
 	srv := redistest.Start(t)
 	proxy := redistest.NewProxy(t, srv.Addr())
-	l := open(t, dial(t, proxy.Addr()))
+	l := open(t, dial(t, proxy.Addr()), opts...)
 	require.NoError(t, hold(t, l, "warm").Release(t.Context()))
 	return l, srv, proxy
 }
 
 func TestAbandonedAcquireLeavesNoKey(t *testing.T) {
 	t.Parallel()
-	l, srv, proxy := openBehindProxy(t)
+	l, srv, proxy := openBehindProxy(t, redsynclock.WithTimeout(2*time.Second))
 	proxy.Hold(true)
 	_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
 	require.ErrorIs(t, err, lock.ErrUnavailable)
 	proxy.Hold(false)
 	require.Eventually(t, func() bool { return len(srv.Keys("*key}:reqlock-fence")) == 1 }, patience, time.Millisecond, "the acquire arrives")
-	holdAfterOutage(t, l, "key")
+	hold(t, open(t, dial(t, srv.Addr())), "key")
 }
 
 func TestLostReplyIsNotContention(t *testing.T) {
@@ -89,7 +90,7 @@ func TestLostReplyIsNotContention(t *testing.T) {
 	proxy.CutAll()
 	proxy.DropReplies(false)
 	proxy.Hold(false)
-	require.NotErrorIs(t, <-result, lock.ErrBusy)
+	require.NoError(t, <-result)
 }
 
 func TestLeaseSurvivesAFailedRenewal(t *testing.T) {
@@ -107,4 +108,38 @@ func TestLeaseSurvivesAFailedRenewal(t *testing.T) {
 	_, err = l.Acquire(t.Context(), "key", lock.Options{Wait: ttl})
 	require.ErrorIs(t, err, lock.ErrBusy)
 	require.NoError(t, context.Cause(lease.Context()))
+}
+
+func TestOutageLastsWhileRedisRefusesWrites(t *testing.T) {
+	t.Parallel()
+	srv := redistest.Start(t)
+	var events guardtest.Events
+	l := open(t, dial(t, srv.Addr()), redsynclock.WithObserver(events.Observe))
+	lease := hold(t, l, "running")
+	require.NoError(t, srv.Client().ConfigSet(t.Context(), "maxmemory", "1").Err())
+	require.ErrorContains(t, lockOnce(t, l, "key"), "OOM")
+	time.Sleep(1500 * time.Millisecond) // longer than the quiet period that ends an outage
+	require.NoError(t, lease.Release(t.Context()))
+	require.Empty(t, guardtest.Of[lock.BackendRecovered](&events))
+
+	require.NoError(t, srv.Client().ConfigSet(t.Context(), "maxmemory", "0").Err())
+	guardtest.Await[lock.BackendRecovered](t, &events)
+}
+
+func TestRetriesDuringAStallAddNoLoadAndFindTheKeyFree(t *testing.T) {
+	t.Parallel()
+	srv := redistest.Start(t)
+	l := open(t, dial(t, srv.Addr()), defaultTimeout)
+	holdAfterOutage(t, l, "warm")
+	srv.Pause()
+	time.AfterFunc(2*time.Second, srv.Resume)
+	const callers = 20
+	concurrently(callers, func(i int) {
+		err := lock.ErrUnavailable
+		for start := time.Now(); errors.Is(err, lock.ErrUnavailable) && time.Since(start) < patience; time.Sleep(5 * time.Millisecond) {
+			_, err = l.Acquire(t.Context(), strconv.Itoa(i), lock.Options{TTL: longTTL})
+		}
+		assert.NoError(t, err)
+	})
+	assert.Less(t, srv.Commands("set")["set"], int64(10*callers))
 }

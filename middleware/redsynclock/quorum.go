@@ -1,12 +1,10 @@
 package redsynclock
 
 import (
-	"context"
 	"errors"
 	"sync"
 
 	"github.com/go-redsync/redsync/v4"
-	"github.com/redis/go-redis/v9"
 )
 
 // A quorum is the servers of a Locker. [New] makes a quorum of one.
@@ -30,7 +28,11 @@ func (q quorum) err() error {
 }
 
 // callAll runs command on all servers concurrently. It fails unless a majority replies.
-func callAll[T any](ctx context.Context, q quorum, command func(context.Context, redis.Cmdable) (T, error)) ([]T, error) {
+func callAll[T any](q quorum, command func(*server) (T, error)) ([]T, error) {
+	if len(q) == 1 {
+		reply, err := command(q[0])
+		return []T{reply}, err
+	}
 	var (
 		wg      sync.WaitGroup
 		mu      sync.Mutex
@@ -39,7 +41,7 @@ func callAll[T any](ctx context.Context, q quorum, command func(context.Context,
 	)
 	for _, srv := range q {
 		wg.Go(func() {
-			reply, err := call(ctx, srv, func(ctx context.Context) (T, error) { return command(ctx, srv.client) })
+			reply, err := command(srv)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {

@@ -7,8 +7,10 @@
 //
 // The callers of one process queue in order of arrival, and only the first
 // caller sends commands. It retries with exponential backoff and jitter, and
-// concurrent tries share its attempt through singleflight. There is no order
-// between processes, and a [lock.SameError] only names callers of this process.
+// concurrent tries share its attempt through singleflight. Processes have no
+// strict order, but a process that has waited long reserves the key. A
+// [lock.SameError] only names callers of this process. Concurrent commands share
+// round trips.
 //
 // For the set-up, costs and limits, see
 // https://github.com/reqlock/reqlock/blob/main/docs/lockers.md.
@@ -19,32 +21,34 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
-	"time"
 
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/expiry"
 	"github.com/reqlock/reqlock/internal/lockcore"
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
-
-// yield gives polling processes a chance at a key that this process keeps busy.
-const yield = 50 * time.Millisecond
 
 // A Locker holds leases as redsync mutexes. Create one per process. Its methods
 // are safe for concurrent use.
 type Locker struct {
+	inRedis
 	core     *lockcore.Locker
 	backend  *backend
 	expiries *expiry.Watcher // nil without WithExpiryEvents
 }
 
+type inRedis = outage.RedisLocker
+
 var _ lock.Locker = (*Locker)(nil)
 
-// New returns a Locker that sends its commands through client. It does not
-// connect: if Redis is unreachable, Acquire returns [lock.ErrUnavailable] within
-// a second, whatever the client's timeouts are. The error of New lists all
-// invalid arguments.
+// New returns a Locker that opens its own connection to each master, with the
+// options and hooks of client. New does not connect: if Redis is unreachable,
+// Acquire returns [lock.ErrUnavailable] after the time of [WithTimeout], whatever
+// the client's timeouts are. The error of New lists all invalid arguments.
+//
+// Do not pass a [redis.Ring], because a key can then have two holders.
 func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 	c, err := newConfig(opts)
 	if isNil(client) {
@@ -69,10 +73,12 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 
 func newLocker(clients []redis.UniversalClient, c config) *Locker {
 	b := newBackend(clients, c)
-	// The margin leaves redsync time to undo a failed attempt on the other servers
-	// of a quorum when one server hangs.
-	timeout := c.timeout + c.timeout/4
-	core := lockcore.New(b, lockcore.Config{Name: "redsynclock", Observer: c.observer, Timeout: timeout, Yield: yield})
+	timeout := c.timeout
+	if len(clients) > 1 {
+		// If one server hangs, redsync needs time to undo a failed attempt on the others.
+		timeout += timeout / 4
+	}
+	core := lockcore.New(b, lockcore.Config{Name: "redsynclock", Observer: c.observer, Timeout: timeout})
 	return &Locker{core: core, backend: b, expiries: c.watchExpiries(clients[0])}
 }
 
@@ -97,7 +103,7 @@ func (l *Locker) Close() error {
 	l.core.Close()
 	l.expiries.Close()
 	for _, srv := range l.backend.servers {
-		srv.health.Close()
+		srv.close()
 	}
 	return nil
 }

@@ -20,8 +20,8 @@ import (
 func TestConstructorsReportAllProblems(t *testing.T) {
 	t.Parallel()
 	_, err := redsynclock.New((*redis.Client)(nil), nil, redsynclock.WithPrefix("{"), redsynclock.WithObserver(nil),
-		redsynclock.WithBackoff(10, time.Second), redsynclock.WithBackoff(time.Minute, time.Second))
-	for _, want := range []string{"client is nil", "option 1 of 5", "brace", "observer is nil", "(10ns, 1s)", "(1m0s, 1s)"} {
+		redsynclock.WithBackoff(10, time.Second), redsynclock.WithBackoff(time.Minute, time.Second), redsynclock.WithTimeout(0))
+	for _, want := range []string{"client is nil", "option 1 of 6", "WithTimeout(0s)", "brace", "observer is nil", "(10ns, 1s)", "(1m0s, 1s)"} {
 		assert.ErrorContains(t, err, want)
 	}
 	_, err = redsynclock.NewQuorum(nil)

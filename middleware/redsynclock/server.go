@@ -1,26 +1,36 @@
 package redsynclock
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/lockcore"
+	"github.com/reqlock/reqlock/internal/redisconn"
 )
 
-// A server adds a timeout and a circuit breaker to a go-redis client.
+// A server is a single Redis server, a Sentinel group or a Cluster. It adds a
+// circuit breaker to a transport.
 type server struct {
-	name    string
-	client  redis.UniversalClient
-	timeout time.Duration
-	health  *lockcore.Health
+	name      string
+	client    redis.UniversalClient // the application's client
+	transport transport
+	health    *lockcore.Health
+	names     names
+	timeout   time.Duration
+	inQuorum  bool
+
+	failedWrite atomic.Pointer[string] // the Redis key of the latest SET, if that SET failed
 }
 
-func newServer(client redis.UniversalClient, c config) *server {
-	srv := &server{name: "Redis", client: client, timeout: c.timeout}
+func newServer(client redis.UniversalClient, c config, w *warnings) *server {
+	w.checkClient(client)
+	srv := &server{name: "Redis", client: client, transport: newTransport(client, c.timeout, w), names: names{c.prefix}, timeout: c.timeout}
 	if addr := address(client); addr != "" {
 		srv.name += " at " + addr
 	}
@@ -28,66 +38,68 @@ func newServer(client redis.UniversalClient, c config) *server {
 	return srv
 }
 
+func (srv *server) close() {
+	srv.health.Close()
+	srv.transport.close()
+}
+
 // address returns "" for a client that has no fixed server.
 func address(client redis.UniversalClient) string {
-	const sentinel = "FailoverClient" // the placeholder address that go-redis uses
-	if c, ok := client.(*redis.Client); ok && c.Options().Addr != sentinel {
+	if c, ok := client.(*redis.Client); ok && !redisconn.UsesSentinel(c.Options()) {
 		return c.Options().Addr
 	}
 	return ""
 }
 
-// probe returns an error if the server does not reply. It never fails for a
-// Cluster, because the other shards can still work.
+// probe opens the circuit breaker only if no command can succeed. A full server
+// still renews and releases locks, and a Cluster has other shards.
 func (srv *server) probe(ctx context.Context) error {
-	if cluster, ok := srv.client.(*redis.ClusterClient); ok {
-		cluster.ReloadState(ctx) // otherwise go-redis can miss a failover for a minute
-		return nil
+	if c, ok := srv.transport.(*cluster); !ok || !c.hasSlotMap.Load() {
+		if err := srv.transport.send(ctx, "", []redis.Cmder{redis.NewCmd(ctx, "ping")}); ignoreForbidden(err) != nil {
+			return fmt.Errorf("%s: %w", srv.name, err)
+		}
 	}
-	_, err := withTimeout(ctx, srv.timeout, func(ctx context.Context) (string, error) { return srv.client.Ping(ctx).Result() })
-	if _, replied := errors.AsType[redis.Error](err); err == nil || replied {
-		return nil
+	if failed := srv.failedWrite.Load(); failed != nil {
+		name := srv.names.probe(*failed)
+		if srv.transport.send(ctx, name, []redis.Cmder{redis.NewCmd(ctx, "set", name, "", "xx")}) != nil {
+			return lockcore.ErrPartialOutage
+		}
 	}
-	return fmt.Errorf("%s: %w", srv.name, err)
+	return nil
 }
 
-// call runs command unless the circuit breaker is open.
-func call[T any](ctx context.Context, srv *server, command func(context.Context) (T, error)) (reply T, err error) {
-	if err := errors.Join(srv.health.Err(), ctx.Err()); err != nil {
-		return reply, err
+// send calls the transport unless the circuit breaker is open.
+func (srv *server) send(ctx context.Context, name string, cmds ...redis.Cmder) error {
+	if err := cmp.Or(srv.health.Err(), ctx.Err()); err != nil {
+		return err
 	}
-	reply, err = withTimeout(ctx, srv.timeout, command)
+	if srv.inQuorum { // ctx includes a margin: see newLocker
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, srv.timeout)
+		defer cancel()
+	}
+	writes := cmds[0].Name() == "set"
+	err := srv.transport.send(ctx, name, cmds)
 	switch {
-	case err == nil:
+	case err == nil, hasCode(err, "NOSCRIPT"):
+		if writes {
+			srv.failedWrite.Store(nil)
+		}
 		srv.health.Succeeded(ctx)
-	case errors.Is(err, context.Canceled), redis.HasErrorPrefix(err, "NOSCRIPT"): // not an outage
-	default:
+	case !errors.Is(err, context.Canceled):
+		if writes {
+			srv.failedWrite.Store(new(name))
+		}
 		err = fmt.Errorf("%s: %w", srv.name, err)
 		srv.health.Failed(ctx, err)
 	}
-	return reply, err
+	return err
 }
 
-// withTimeout runs command on another goroutine, because a default go-redis
-// client ignores the context while it waits for a reply. An abandoned command
-// ends with the client's ReadTimeout.
-func withTimeout[T any](ctx context.Context, timeout time.Duration, command func(context.Context) (T, error)) (T, error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	var (
-		reply T
-		err   error
-		done  = make(chan struct{})
-	)
-	go func() {
-		defer close(done)
-		reply, err = command(ctx)
-	}()
-	select {
-	case <-done:
-		return reply, err
-	case <-ctx.Done():
-		var zero T
-		return zero, fmt.Errorf("no connection or no reply: %w", ctx.Err())
+// do sends one command, and returns a result that is safe to read after any error.
+func (srv *server) do(ctx context.Context, name string, cmd *redis.Cmd) *redis.Cmd {
+	if err := srv.send(ctx, name, cmd); err != nil {
+		return redis.NewCmdResult(nil, err)
 	}
+	return cmd
 }

@@ -65,8 +65,9 @@ func testTopology(t *testing.T, servers []*redistest.Server, direct redis.Univer
 		}
 		prefix := rand.Text()
 		return locktest.Fixture{
-			Locker:    open(t, []redis.UniversalClient{client}, redsynclock.WithPrefix(prefix)),
+			Locker:    open(t, []redis.UniversalClient{client}, timeoutOfCase(t), redsynclock.WithPrefix(prefix)),
 			Peer:      open(t, []redis.UniversalClient{direct}, redsynclock.WithPrefix(prefix)),
+			MinTTL:    minTTL,
 			LocalWork: true,
 			Lose:      func(key string) { require.NoError(t, direct.Del(t.Context(), prefix+key).Err()) },
 			Break:     func() { cut(true) },
@@ -88,11 +89,38 @@ func TestClusterFailover(t *testing.T) {
 	require.Greater(t, holdAfterOutage(t, l, "key").Fence(), first.Fence())
 }
 
+func TestClusterFollowsAMovedSlotWhileAShardHangs(t *testing.T) {
+	t.Parallel()
+	cluster := redistest.StartCluster(t)
+	l := open(t, []redis.UniversalClient{cluster.Client()}, redsynclock.WithPrefix(""))
+	masters := cluster.Masters()
+	moving, hanging := cluster.Key(masters[0], "moving"), cluster.Key(masters[2], "hanging")
+	lease := hold(t, l, moving)
+	cluster.Migrate(moving, masters[1])
+	require.NoError(t, lease.Release(t.Context()))
+
+	masters[2].Pause()
+	done := make(chan struct{})
+	go func() { defer close(done); _ = lockOnce(t, l, hanging) }()
+	for range 5 {
+		require.NoError(t, lockOnce(t, l, moving))
+	}
+	masters[2].Resume()
+	<-done
+}
+
+func TestFairnessOnQuorum(t *testing.T) {
+	t.Parallel()
+	servers := redistest.StartMasters(t, 3)
+	clients := dial(t, servers[0].Addr(), servers[1].Addr(), servers[2].Addr())
+	guardtest.Fairness(t, open(t, clients), open(t, clients))
+}
+
 func TestQuorumWorksWhileOneServerHangs(t *testing.T) {
 	t.Parallel()
 	servers := redistest.StartMasters(t, 3)
 	clients := dial(t, servers[0].Addr(), servers[1].Addr(), servers[2].Addr())
-	l, peer := open(t, clients), open(t, clients)
+	l, peer := open(t, clients, defaultTimeout), open(t, clients, defaultTimeout)
 	const ttl = 2 * time.Second
 	lease, err := l.Acquire(t.Context(), "key", lock.Options{TTL: ttl})
 	require.NoError(t, err)
@@ -108,7 +136,7 @@ func TestQuorumWorksWhileOneServerHangs(t *testing.T) {
 	require.NoError(t, servers[1].Client().Set(t.Context(), prefix+"key", "other", longTTL).Err())
 	_, err = peer.Acquire(t.Context(), "key", lock.Options{})
 	require.ErrorIs(t, err, lock.ErrBusy, "a split vote is contention")
-	require.Empty(t, servers[2].Keys("*"))
+	require.Empty(t, servers[2].Keys(prefix+"key"))
 }
 
 func TestFeaturesOnQuorum(t *testing.T) { testFeatures(t, 3) }

@@ -1,0 +1,3 @@
+package redsynclock
+
+const DefaultTimeout = defaultTimeout

@@ -1,0 +1,128 @@
+package redsynclock
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/reqlock/reqlock/internal/lockcore"
+	"github.com/reqlock/reqlock/internal/redisconn"
+)
+
+var errNoReply = errors.New("no connection or no reply")
+
+// A transport delivers commands to Redis.
+type transport interface {
+	// send runs cmds in order on the shard of the named Redis key, and returns the
+	// first error other than redis.Nil. It can repeat the commands. ctx must have a
+	// deadline. After an error that is not a reply, cmds can still be in use.
+	send(ctx context.Context, name string, cmds []redis.Cmder) error
+	close()
+}
+
+func newTransport(client redis.UniversalClient, timeout time.Duration, w *warnings) transport {
+	start := func(app *redis.Client) *batcher { return startBatcher(newConnection(app, timeout, w)) }
+	switch client := client.(type) {
+	case *redis.Client:
+		return start(client)
+	case *redis.ClusterClient:
+		return &cluster{client: client, timeout: timeout, startBatcher: start, shards: make(map[string]*shard)}
+	default:
+		return direct{client, timeout}
+	}
+}
+
+// direct sends each call separately through the application's client. The client
+// can have shards, and in a shared pipeline one hanging shard would delay all calls.
+type direct struct {
+	client  redis.UniversalClient
+	timeout time.Duration
+}
+
+func (d direct) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
+	_, err := withTimeout(ctx, d.timeout, func(ctx context.Context) (struct{}, error) {
+		return struct{}{}, process(ctx, d.client, cmds)
+	})
+	return err
+}
+
+func (direct) close() {}
+
+// withTimeout runs a command of the application's client on another goroutine,
+// because a default client ignores the context while it waits for a reply. An
+// abandoned command has additional time to finish a slow login.
+func withTimeout[T any](ctx context.Context, timeout time.Duration, command func(context.Context) (T, error)) (T, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var (
+		reply T
+		err   error
+		done  = make(chan struct{})
+	)
+	go func() {
+		defer close(done)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout+lockcore.LateAcquire)
+		defer cancel()
+		reply, err = command(ctx)
+	}()
+	select {
+	case <-done:
+		return reply, err
+	case <-ctx.Done():
+		var zero T
+		return zero, fmt.Errorf("%w: %w", errNoReply, ctx.Err())
+	}
+}
+
+// process sends cmds in one round trip, and returns their [firstError].
+func process(ctx context.Context, sender redisconn.Sender, cmds []redis.Cmder) (err error) {
+	setErrors(cmds, nil)
+	if len(cmds) == 1 {
+		err = sender.Process(ctx, cmds[0])
+	} else {
+		_, err = sender.Pipelined(ctx, func(p redis.Pipeliner) error { return p.BatchProcess(ctx, cmds...) })
+	}
+	if err != nil && !errors.Is(err, redis.Nil) && firstError(cmds) == nil {
+		setErrors(cmds, err) // the login or a hook failed
+	}
+	return firstError(cmds)
+}
+
+// firstError ignores redis.Nil.
+func firstError(cmds []redis.Cmder) error {
+	for _, cmd := range cmds {
+		if err := cmd.Err(); err != nil && !errors.Is(err, redis.Nil) {
+			return err
+		}
+	}
+	return nil
+}
+
+func setErrors(cmds []redis.Cmder, err error) {
+	for _, cmd := range cmds {
+		cmd.SetErr(err)
+	}
+}
+
+// isReply reports whether Redis sent err.
+func isReply(err error) bool {
+	_, ok := errors.AsType[redis.Error](err)
+	return ok
+}
+
+// hasCode reports whether err is a reply that starts with one of the codes.
+func hasCode(err error, codes ...string) bool {
+	return err != nil && slices.ContainsFunc(codes, func(code string) bool { return redis.HasErrorPrefix(err, code) })
+}
+
+// ignoreForbidden returns nil if an ACL or a proxy does not allow the command.
+func ignoreForbidden(err error) error {
+	if hasCode(err, "NOPERM", "unknown command") {
+		return nil
+	}
+	return err
+}
