@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/reqbody"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -17,14 +18,15 @@ import (
 // are safe for concurrent use.
 type Guard struct {
 	config
-	locks    lock.Locker
-	key      keyfuncs.Func
-	fallback *fallbackLocker // nil without WithFallback
-	holds    holdTime
-	bodies   *reqbody.Pool
-	routes   sync.Map // route name to *telemetry.Route
-	problems degrade.Reporter
-	outages  outage.Tracker
+	locks     lock.Locker
+	key       keyfuncs.Func
+	fallback  *fallbackLocker // nil without WithFallback
+	holds     holdTime
+	bodies    *reqbody.Pool
+	responses *memlimit.Pool
+	routes    sync.Map // route name to *telemetry.Route
+	problems  degrade.Reporter
+	outages   outage.Tracker
 }
 
 // NewGuard returns a Guard that derives a key from each request and locks it in
@@ -41,6 +43,7 @@ func NewGuard(locks lock.Locker, key keyfuncs.Func, opts ...Option) (*Guard, err
 		return nil, err
 	}
 	g := &Guard{config: c, locks: locks, key: key, bodies: reqbody.NewPool(c.maxBody, c.bodyMemory)}
+	g.responses = memlimit.Responses.NewPool(c.responseMemory)
 	g.problems.Observer, g.outages.Limit = c.observer, c.outageWait
 	if c.fallbackLocks != nil {
 		g.fallback = newFallbackLocker(locks, c.fallbackLocks, c.observer)
@@ -109,6 +112,9 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	defer req.endAfterPanic()
 	defer req.detach().end()
 
+	if err := req.admit(); err != nil {
+		return req.reject(err)
+	}
 	if err := req.planQuota(); err != nil {
 		return req.reject(err)
 	}

@@ -36,7 +36,7 @@ func (req *request) join() outcome {
 	var tap modelapi.Tap // finds the format for a follower's error event
 	client := tap.Wrap(req.client, modelapi.Identify)
 	for {
-		led, err := g.sharer.Share(client, req.r, call)
+		led, err := g.sharer.Share(client, req.featureRequest(), call)
 		denied, _ := errors.AsType[*DeniedError](err)
 		switch {
 		case led && req.lease != nil:

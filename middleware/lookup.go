@@ -23,9 +23,9 @@ func (req *request) lookUp() (out outcome, done bool) {
 	if req.entry == nil {
 		return outcome{}, false
 	}
-	err := req.guard.recorder.Replay(req.client, req.r, req.entry.Entry)
+	err := req.guard.recorder.Replay(req.client, req.featureRequest(), req.entry.Entry)
 	for !errors.Is(err, ErrBrokenOff) && req.outageWait.Again(req.r.Context(), outage.LookUp, err) {
-		err = req.guard.recorder.Replay(req.client, req.r, req.entry.Entry)
+		err = req.guard.recorder.Replay(req.client, req.featureRequest(), req.entry.Entry)
 	}
 	switch {
 	case err == nil, errors.Is(err, ErrBrokenOff):
@@ -58,7 +58,7 @@ func (req *request) hasRecord() bool {
 	if req.entry == nil || req.inProgress() {
 		return req.inProgress()
 	}
-	err := req.guard.recorder.Replay(closedWriter{}, req.r, req.entry.Entry)
+	err := req.guard.recorder.Replay(closedWriter{}, req.featureRequest(), req.entry.Entry)
 	req.entry.inProgress = req.entry.Keyed && errors.Is(err, ErrInProgress)
 	return !errors.Is(err, ErrNoRecord)
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"reflect"
 
-	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -26,12 +25,10 @@ func (s *scope) Value(key any) any {
 	switch key.(type) {
 	case scopeKey:
 		return s
-	case degrade.ContextKey:
-		return &s.guard.problems
 	case outage.ContextKey:
 		return &s.outage
 	}
-	return s.Context.Value(key)
+	return featureContext{s.Context, s.guard}.Value(key)
 }
 
 // findScope returns the innermost scope in ctx that matches, or nil.

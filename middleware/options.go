@@ -41,6 +41,7 @@ type config struct {
 	ignoredHeaders      []string
 	fingerprint         func(*http.Request, []byte) (string, error)
 	maxBody, bodyMemory int64
+	responseMemory      int64
 }
 
 // DefaultWait is the default of [WithWait].

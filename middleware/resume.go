@@ -66,9 +66,9 @@ func (req *request) resume() outcome {
 	}
 	var tap modelapi.Tap
 	w := tap.Wrap(req.client, modelapi.Identify)
-	streamed, err := g.resumer.Resume(w, req.r, req.stream.Stream)
+	streamed, err := g.resumer.Resume(w, req.featureRequest(), req.stream.Stream)
 	for !(streamed && err != nil) && req.outageWait.Again(ctx, outage.ReadLog, err) {
-		streamed, err = g.resumer.Resume(w, req.r, req.stream.Stream)
+		streamed, err = g.resumer.Resume(w, req.featureRequest(), req.stream.Stream)
 	}
 	switch {
 	case streamed:

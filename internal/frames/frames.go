@@ -10,12 +10,13 @@ import (
 	"strings"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/blocks"
 	"github.com/reqlock/reqlock/internal/transcript"
 	"github.com/reqlock/reqlock/middleware"
 )
 
-// A Frame is one byte for the kind, followed by the payload. Readers ignore unknown kinds,
-// so processes of different versions can read each other's frames.
+// A Frame is one byte for the kind, followed by the payload. Readers ignore unknown kinds.
+// A new kind that carries body bytes must therefore never reach an older reader.
 type Frame string
 
 // The kinds of frames. Structured payloads use package gob.
@@ -25,6 +26,7 @@ const (
 	Head     Frame = "H" // payload: transcript.Head
 	Body     Frame = "b" // payload: body bytes
 	Flushed  Frame = "f" // payload: body bytes, followed by a flush
+	Block    Frame = "z" // payload: a blocks.Block; only for readers that have asked for it
 	Deadline Frame = "d" // payload: time until the write deadline; empty for no deadline
 	Beat     Frame = "." // heartbeat
 	Stopped  Frame = "t" // the handler must stop, and no request may join
@@ -50,6 +52,21 @@ func Encode(kind Frame, v any) Frame {
 
 // Decode reverses [Encode].
 func (f Frame) Decode(v any) error { return gob.NewDecoder(strings.NewReader(f.Payload())).Decode(v) }
+
+// Block returns the block in a Block frame.
+func (f Frame) Block() (blocks.Block, error) {
+	b, _, err := blocks.Parse(f.Payload())
+	return b, err
+}
+
+// PlainSize returns the size of f without compression.
+func (f Frame) PlainSize() int {
+	if f.Kind() != Block {
+		return len(f)
+	}
+	b, _ := f.Block()
+	return b.Size
+}
 
 // deadlineFrame encodes a duration, because the clocks of two processes can differ.
 func deadlineFrame(at time.Time) Frame {

@@ -5,14 +5,13 @@ import (
 	"errors"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/blocks"
 	"github.com/reqlock/reqlock/internal/transcript"
 )
 
 const (
-	maxFrame = 16 << 10 // body bytes in one frame
-
-	// BatchSize is the number of body bytes at which a [Publisher] ends a batch.
-	BatchSize = 64 << 10
+	maxFrame  = 16 << 10 // body bytes in a Body or Flushed frame
+	batchSize = 64 << 10 // body bytes at which a batch ends
 )
 
 var errBeat = errors.New("frames: a heartbeat is due")
@@ -22,6 +21,7 @@ type Publisher struct {
 	Reader    *transcript.Reader
 	Heartbeat time.Duration        // idle time after which a Beat frame is sent
 	Append    func(...Frame) error // destination of each batch
+	Compress  bool                 // whether all readers support Block frames
 }
 
 // Run sends all frames except the [Last] one. When running is cancelled, Run sends a Stopped
@@ -75,7 +75,16 @@ func (p Publisher) sendHead(ctx context.Context) error {
 
 // sendBody waits for more of the body and sends one batch.
 func (p Publisher) sendBody(ctx context.Context) error {
-	batch, err := p.readBatch(ctx)
+	var body blocks.Buffer
+	err := p.readBatch(ctx, &body)
+	var batch []Frame
+	for _, b := range body.Blocks() {
+		if p.Compress && b.Size >= blocks.MinCompressed {
+			batch = append(batch, Frame(b.Compress().Append([]byte(Block))))
+		} else {
+			batch = appendPlain(batch, b)
+		}
+	}
 	if len(batch) > 0 {
 		if err := p.Append(batch...); err != nil {
 			return err
@@ -84,22 +93,35 @@ func (p Publisher) sendBody(ctx context.Context) error {
 	return err
 }
 
-// readBatch can return both frames and an error.
-func (p Publisher) readBatch(ctx context.Context) (batch []Frame, _ error) {
-	for size := 0; size == 0 || size < BatchSize && p.Reader.Ready(); {
-		body, flush, err := p.Reader.Next(ctx)
+// readBatch waits only for the first part of a batch. It can add to body and return an error.
+func (p Publisher) readBatch(ctx context.Context, body *blocks.Buffer) error {
+	for {
+		part, flush, err := p.Reader.Next(ctx)
 		if err != nil {
-			return batch, err
+			return err
 		}
-		size += max(1, len(body))
-		for ; len(body) > maxFrame; body = body[maxFrame:] {
-			batch = append(batch, Body+Frame(body[:maxFrame]))
+		if blocks.Write(body, part); flush {
+			body.Flush()
 		}
-		if flush {
-			batch = append(batch, Flushed+Frame(body))
-		} else {
-			batch = append(batch, Body+Frame(body))
+		if body.Size() >= batchSize || !p.Reader.Ready() {
+			return nil
 		}
 	}
-	return batch, nil
+}
+
+// appendPlain appends an uncompressed block as Body and Flushed frames.
+func appendPlain(batch []Frame, b blocks.Block) []Frame {
+	for c := (blocks.Cursor{}); !c.AtEnd(b); {
+		span := c.Next(b)
+		part := b.Data[span.From:span.To]
+		for ; len(part) > maxFrame; part = part[maxFrame:] {
+			batch = append(batch, Body+Frame(part[:maxFrame]))
+		}
+		if span.Flush {
+			batch = append(batch, Flushed+Frame(part))
+		} else {
+			batch = append(batch, Body+Frame(part))
+		}
+	}
+	return batch
 }

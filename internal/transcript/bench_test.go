@@ -20,7 +20,7 @@ func BenchmarkTokens(b *testing.B) {
 	for _, readers := range crowds {
 		b.Run(strconv.Itoa(readers), func(b *testing.B) {
 			for b.Loop() {
-				tr := transcript.New(plenty)
+				tr := newTranscript(plenty)
 				wait := follow(b, tr, readers)
 				writeTokens(tr, 1000)
 				tr.Complete(nil)
@@ -35,7 +35,7 @@ func BenchmarkTokens(b *testing.B) {
 func BenchmarkLate(b *testing.B) {
 	for _, tokens := range []int{100, 1000, 10000, 100000} {
 		b.Run(strconv.Itoa(tokens), func(b *testing.B) {
-			tr := transcript.New(64 << 20)
+			tr := newTranscript(64 << 20)
 			writeTokens(tr, tokens)
 			tr.Complete(nil)
 			for b.Loop() {
@@ -51,7 +51,7 @@ func BenchmarkLeave(b *testing.B) {
 	for _, readers := range crowds {
 		b.Run(strconv.Itoa(readers), func(b *testing.B) {
 			for b.Loop() {
-				tr := transcript.New(plenty)
+				tr := newTranscript(plenty)
 				writeTokens(tr, 1)
 				all := make([]*transcript.Reader, readers)
 				for i := range all {

@@ -2,24 +2,23 @@ package transcript
 
 import "time"
 
-// maxPatience is for how long Write waits for readers that it would cut off, per kept
-// bytes: as equal as clients are, one that is not served for a moment is soon far behind
-// another. A client that is slow costs the others no more than that before it is cut off.
+// maxPatience is how long Write waits, per Limit.Bytes of the body, before it drops slow
+// readers. Without this wait, a short pause would drop a client that is as fast as the others.
 const maxPatience = time.Second
 
-// patience is what there is of it.
+// patience is the state of that wait.
 type patience struct {
 	left   time.Duration
-	size   int64 // of the body when there is more again
-	target int64 // that is waited for
-	slow   int   // readers that are not there yet
+	size   int64 // body size at which left is renewed
+	target int64 // offset that the readers must reach
+	slow   int   // number of readers before target
 }
 
 // await waits until all readers are at an offset, or patience ends. The mutex is held.
 func (t *Transcript) await(offset int64) {
 	p := &t.patience
-	if t.size >= p.size {
-		p.left, p.size = maxPatience, t.size+t.keep
+	if size := t.body.Size(); size >= p.size {
+		p.left, p.size = maxPatience, size+t.limit.Bytes
 	}
 	p.target, p.slow = offset, 0
 	for r := range t.readers {
@@ -45,10 +44,10 @@ func (t *Transcript) await(offset int64) {
 		t.mu.Lock()
 	}
 	p.left -= time.Since(begun)
-	p.slow = 0 // nobody is waited for now
+	p.slow = 0
 }
 
-// reached notes that a reader has gone on from an offset to another. The mutex is held.
+// reached records that a reader has moved between two offsets. The mutex is held.
 func (t *Transcript) reached(from, to int64) {
 	p := &t.patience
 	if p.slow > 0 && from < p.target && to >= p.target {

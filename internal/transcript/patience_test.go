@@ -30,7 +30,7 @@ func TestReadersAreWaitedForALittle(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				tr := transcript.New(kept)
+				tr := newTranscript(kept)
 				begun := time.Now()
 				var all sync.WaitGroup
 				reader := func(pause time.Duration, want error, done func(took time.Duration)) {
@@ -67,7 +67,7 @@ func TestReadersAreWaitedForALittle(t *testing.T) {
 func TestReadersThatComeLateAreWaitedFor(t *testing.T) {
 	const kept = 64 << 10
 	synctest.Test(t, func(t *testing.T) {
-		tr := transcript.New(kept)
+		tr := newTranscript(kept)
 		p := make([]byte, kept)
 		slow, fast := newReader(t, tr), newReader(t, tr)
 		take := func(r *transcript.Reader) {

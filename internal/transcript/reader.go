@@ -4,19 +4,20 @@ import (
 	"context"
 	"io"
 	"net/http"
-	"sort"
 	"time"
+
+	"github.com/reqlock/reqlock/internal/blocks"
 )
 
 // A Reader reads a [Transcript] from its first byte, and must be closed. Only Close may be
 // called concurrently with other methods.
 type Reader struct {
-	t       *Transcript
-	behind  context.CancelCauseFunc
-	offset  int64 // body offset of the next byte
-	block   int   // index of the current block, counting discarded blocks
-	within  int   // offset in the current block
-	flushed int64 // the newest flush point that was returned; -1: none
+	t         *Transcript
+	behind    context.CancelCauseFunc
+	offset    int64 // body offset of the next byte
+	block     int   // index of the current block, counting discarded blocks
+	cursor    blocks.Cursor
+	owesFlush bool // whether a discarded block ended with a flush point that was not returned
 
 	applyDeadline   func(time.Time) error // set by OnWriteDeadline
 	deadlineVersion int
@@ -30,10 +31,10 @@ func (t *Transcript) Reader(behind context.CancelCauseFunc) (*Reader, error) {
 	if t.start > 0 {
 		return nil, ErrTooLate
 	}
-	r := &Reader{t: t, behind: behind, flushed: -1}
+	r := &Reader{t: t, behind: behind}
 	t.readers[r] = struct{}{}
 	if t.patience.slow > 0 {
-		t.patience.slow++ // like those that were there
+		t.patience.slow++ // A waiting Write also waits for this reader.
 	}
 	return r, nil
 }
@@ -45,13 +46,14 @@ func (r *Reader) Close() {
 	r.t.remove(r)
 }
 
-// remove takes a reader out, which may be the one that sets the pace. The mutex is held.
+// remove removes a reader, which can be the fastest one. The mutex is held.
 func (t *Transcript) remove(r *Reader) {
 	if _, ok := t.readers[r]; !ok {
 		return
 	}
 	delete(t.readers, r)
-	t.reached(r.offset, t.size)
+	t.account()
+	t.reached(r.offset, t.body.Size())
 	t.left = t.left || r.offset == t.furthest
 	t.ease()
 }
@@ -75,7 +77,7 @@ func (r *Reader) Begun(ctx context.Context) error {
 func (r *Reader) Ready() bool {
 	r.t.mu.Lock()
 	defer r.t.mu.Unlock()
-	return r.offset < r.t.size
+	return r.offset < r.t.body.Size()
 }
 
 // Head waits for the head. The error is the cause of ctx, the cause of an abort, or
@@ -88,7 +90,7 @@ func (r *Reader) Head(ctx context.Context) (h *Head, err error) {
 	return h, err
 }
 
-// Trailer returns the trailer of a response that is complete. It belongs to all readers
+// Trailer returns the trailer of a complete response. It belongs to all readers
 // and must not be changed.
 func (r *Reader) Trailer() http.Header {
 	r.t.mu.Lock()
@@ -97,28 +99,32 @@ func (r *Reader) Trailer() http.Header {
 }
 
 // Next waits for more of the body and returns it, up to the next flush point. If flush is
-// true, the caller must flush after p, which can be empty. p stays valid and must not be
-// modified.
+// true, the caller must flush after p, which can be empty. p is valid until the next call, and
+// must not be modified.
 //
 // An error comes without bytes. It is [io.EOF] at the end of a complete response, the cause
 // of an abort, [ErrBehind], or the cause of ctx.
 func (r *Reader) Next(ctx context.Context) (p []byte, flush bool, err error) {
+	var block blocks.Block
+	var span blocks.Span
 	err = r.wait(ctx, func() (bool, error) {
 		if r.offset < r.t.start {
 			return false, ErrBehind
 		}
 		from := r.offset
-		p, flush = r.piece()
-		if flush {
-			r.flushed = r.offset
-		}
+		block, span = r.nextSpan()
+		r.offset += int64(span.To - span.From)
 		r.t.advanced(r, from)
-		return len(p) > 0 || flush, nil
+		return r.offset > from || span.Flush, nil
 	})
-	return p, flush, err
+	if err != nil {
+		return nil, false, err
+	}
+	p, err = r.cursor.Bytes(block, span) // without the mutex, because it can decompress
+	return p, span.Flush, err
 }
 
-// advanced notes where a reader is now. The mutex is held.
+// advanced records the progress of a reader. The mutex is held.
 func (t *Transcript) advanced(r *Reader, from int64) {
 	if _, ok := t.readers[r]; !ok {
 		return
@@ -175,25 +181,18 @@ func (t *Transcript) nextChange() <-chan struct{} {
 	return t.changed
 }
 
-// piece consumes contiguous bytes up to the next flush point, and reports whether it
-// reached that point. The mutex is held.
-func (r *Reader) piece() (p []byte, flush bool) {
+// nextSpan advances the cursor. The span is empty if there is nothing new. The mutex is held.
+func (r *Reader) nextSpan() (blocks.Block, blocks.Span) {
 	t := r.t
-	end, due := t.size, false
-	if i := sort.Search(len(t.flushes), func(i int) bool { return t.flushes[i] > r.flushed }); i < len(t.flushes) {
-		end, due = t.flushes[i], true
+	last := t.gone + len(t.body.Blocks()) - 1
+	for r.block < t.gone || r.block < last && r.cursor.AtEnd(t.block(r.block)) {
+		r.block++
+		r.cursor.Reset()
 	}
-	if r.offset == end {
-		return nil, due
+	if flush := r.owesFlush; flush || last < 0 {
+		r.owesFlush = false
+		return blocks.Block{}, blocks.Span{Flush: flush}
 	}
-	i := r.block - t.gone // -1: it has read all of one that is gone
-	if i < 0 || r.within == len(t.blocks[i]) {
-		i++
-		r.within = 0
-	}
-	p = t.blocks[i][r.within:]
-	p = p[:min(int64(len(p)), end-r.offset)]
-	r.block, r.within = t.gone+i, r.within+len(p)
-	r.offset += int64(len(p))
-	return p[:len(p):len(p)], due && r.offset == end
+	block := t.block(r.block)
+	return block, r.cursor.Next(block)
 }

@@ -15,6 +15,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/blocks"
+	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/internal/transcript"
 )
 
@@ -32,7 +34,7 @@ var errRefused = errors.New("refused")
 
 // record accepts what has no header X-Private.
 func record(t *testing.T, w http.ResponseWriter) *recording {
-	r := &recording{transcript: transcript.New(plenty)}
+	r := &recording{transcript: newTranscript(plenty)}
 	client, leave := context.WithCancelCause(t.Context())
 	run, end := context.WithCancelCause(t.Context())
 	r.leave, r.end = leave, end
@@ -330,7 +332,7 @@ func TestRecorderOffersWhatThereIs(t *testing.T) {
 			require.Equal(t, tt.has, has(tt.w))
 			r := record(t, tt.w)
 			require.Equal(t, tt.has, has(r.w))
-			_, teed := transcript.NewTee(tt.w, plenty, false)
+			_, teed := transcript.NewTee(tt.w, blocks.Limit{Bytes: plenty}, new(memlimit.Hold), false)
 			require.Equal(t, tt.has, has(teed))
 			out := http.NewResponseController(r.w)
 			wrapped := tt.name == "below only"

@@ -9,6 +9,8 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/blocks"
+	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/internal/respwriter"
 )
 
@@ -22,8 +24,7 @@ type Copy struct {
 	Begun   bool        // false if the handler wrote nothing
 	Length  int         // the Content-Length, or -1
 	Size    int         // body bytes written
-	Body    []byte
-	Flushes []int64 // ascending body offsets at which the handler flushed
+	Body    blocks.Buffer
 	Trailer http.Header
 	Err     error // ErrTooLong or ErrHijacked if Body was discarded
 	Failed  bool  // a write failed, and the handler got the error
@@ -51,15 +52,17 @@ func Bodiless(method string, status int) bool {
 // implements respwriter.Hooks.
 type Tee struct {
 	capture
-	limit    int
+	limit    blocks.Limit
+	memory   *memlimit.Hold
 	detached bool
 	copied   Copy
 }
 
-// NewTee returns a Tee that copies up to limit body bytes, and the writer for the handler.
-// If detached is true, the handler's writes still succeed after the client has disconnected.
-func NewTee(w http.ResponseWriter, limit int, detached bool) (*Tee, http.ResponseWriter) {
-	t := &Tee{limit: limit, detached: detached}
+// NewTee returns a Tee that copies a body within limit, and the writer for the handler. The
+// copy is counted in memory, which the caller must release. If detached is true, the handler's
+// writes still succeed after the client has disconnected.
+func NewTee(w http.ResponseWriter, limit blocks.Limit, memory *memlimit.Hold, detached bool) (*Tee, http.ResponseWriter) {
+	t := &Tee{limit: limit, memory: memory, detached: detached}
 	return t, t.wrap(w, t)
 }
 
@@ -105,14 +108,25 @@ func tee[T []byte | string](t *Tee, p T, send func(T) (int, error)) (n int, err 
 		n, err = len(p), nil
 	}
 	t.size += n
-	switch {
-	case t.copied.Err != nil:
-	case t.size > t.limit:
-		t.discard(ErrTooLong)
-	default:
-		t.copied.Body = append(t.copied.Body, p[:n]...)
-	}
+	keep(t, p[:n])
 	return n, err
+}
+
+// keep adds p to the copy. It checks the limit after each block, because p can be very large.
+// A short body from a single write is not compressed, because its record has a single block.
+func keep[T []byte | string](t *Tee, p T) {
+	body := &t.copied.Body
+	for first := body.Size() == 0; len(p) > 0 && t.copied.Err == nil; {
+		n := min(len(p), blocks.MaxSize)
+		blocks.Write(body, p[:n])
+		if p = p[n:]; !first || int64(t.size) > t.limit.Bytes {
+			body.Pack(body.Size())
+		}
+		if !t.limit.Allows(body) {
+			t.discard(ErrTooLong)
+		}
+	}
+	t.memory.Set(body.Memory())
 }
 
 func (t *Tee) FlushError() error {
@@ -123,8 +137,8 @@ func (t *Tee) FlushError() error {
 			return err
 		}
 	}
-	if n := len(c.Flushes); c.Err == nil && (n == 0 || c.Flushes[n-1] < int64(t.size)) {
-		c.Flushes = append(c.Flushes, int64(t.size))
+	if c.Err == nil {
+		c.Body.Flush()
 	}
 	return nil
 }
@@ -138,7 +152,8 @@ func (t *Tee) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 }
 
 func (t *Tee) discard(reason error) {
-	t.copied.Err, t.copied.Body, t.copied.Flushes = reason, nil, nil
+	t.copied.Err, t.copied.Body = reason, blocks.Buffer{}
+	t.memory.Set(0)
 }
 
 // hide records the result of a write. It reports whether the client is gone and the handler

@@ -16,6 +16,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/blocks"
+	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/internal/transcript"
 )
 
@@ -28,7 +30,7 @@ func serveTeed(t *testing.T, http2, survives bool, handler func(w, teed http.Res
 	copies := make(chan *transcript.Copy, 1)
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("X-Outer", "outer")
-		tee, teed := transcript.NewTee(w, longest, survives)
+		tee, teed := transcript.NewTee(w, blocks.Limit{Bytes: longest}, new(memlimit.Hold), survives)
 		defer func() { copies <- tee.Finish() }()
 		handler(w, teed, r)
 	}))
@@ -110,24 +112,24 @@ func TestTeeCopiesWhatTheClientGets(t *testing.T) {
 			write(t, w, "text", nil)
 			h.Set("X-Sum", "9")
 			h.Set(http.TrailerPrefix+"X-Also", "b")
-		}, "some text", transcript.Copy{Begun: true, Length: -1, Size: 9, Body: []byte("some text"), Flushes: []int64{0, 5}}, false},
+		}, "some text", transcript.Copy{Begun: true, Length: -1, Size: 9, Body: bodyOf("some text", 0, 5)}, false},
 		{"declared", "GET", func(t *testing.T, w http.ResponseWriter) {
 			w.Header().Set("Content-Length", "4")
 			write(t, w, "text", nil)
-		}, "text", transcript.Copy{Begun: true, Length: 4, Size: 4, Body: []byte("text")}, true},
+		}, "text", transcript.Copy{Begun: true, Length: 4, Size: 4, Body: bodyOf("text")}, true},
 		{"more than was declared", "GET", func(t *testing.T, w http.ResponseWriter) {
 			w.Header().Set("Content-Length", "4")
 			assert.NoError(t, put(w, "text"))
 			write(t, w, "more", http.ErrContentLength)
-		}, "text", transcript.Copy{Begun: true, Length: 4, Size: 4, Body: []byte("text"), Flushes: []int64{4}}, true},
+		}, "text", transcript.Copy{Begun: true, Length: 4, Size: 4, Body: bodyOf("text", 4)}, true},
 		{"read from elsewhere", "GET", func(t *testing.T, w http.ResponseWriter) {
 			w.WriteHeader(http.StatusOK)
 			_, err := io.Copy(w, struct{ io.Reader }{strings.NewReader("text")})
 			assert.NoError(t, err)
-		}, "text", transcript.Copy{Begun: true, Length: -1, Size: 4, Body: []byte("text")}, false},
+		}, "text", transcript.Copy{Begun: true, Length: -1, Size: 4, Body: bodyOf("text")}, false},
 		{"just as long as can be", "GET", func(t *testing.T, w http.ResponseWriter) {
 			write(t, w, "0123456789", nil)
-		}, "0123456789", transcript.Copy{Begun: true, Length: -1, Size: 10, Body: []byte("0123456789")}, false},
+		}, "0123456789", transcript.Copy{Begun: true, Length: -1, Size: 10, Body: bodyOf("0123456789")}, false},
 		{"too long", "GET", func(t *testing.T, w http.ResponseWriter) {
 			assert.NoError(t, put(w, "0123456789"))
 			assert.NoError(t, put(w, "a"))
@@ -139,7 +141,7 @@ func TestTeeCopiesWhatTheClientGets(t *testing.T) {
 		{"HEAD", "HEAD", func(t *testing.T, w http.ResponseWriter) {
 			w.Header().Set("Content-Length", "9")
 			write(t, w, "text", nil)
-		}, "", transcript.Copy{Begun: true, Length: 9, Size: 4, Body: []byte("text")}, true},
+		}, "", transcript.Copy{Begun: true, Length: 9, Size: 4, Body: bodyOf("text")}, true},
 		{"204", "GET", func(t *testing.T, w http.ResponseWriter) {
 			w.WriteHeader(http.StatusNoContent)
 			write(t, w, "text", http.ErrBodyNotAllowed)
@@ -171,7 +173,8 @@ func TestTeeCopiesWhatTheClientGets(t *testing.T) {
 				}
 				require.Equal(t, tt.whole, c.Whole(tt.method))
 				require.False(t, c.Short(tt.method))
-				c.Head, c.Header, c.Trailer = transcript.Head{}, nil, nil
+				require.Equal(t, tt.want.Body.Blocks(), c.Body.Blocks())
+				c.Head, c.Header, c.Trailer, c.Body = transcript.Head{}, nil, nil, tt.want.Body
 				require.Equal(t, tt.want, *c)
 			})
 		}
@@ -213,7 +216,7 @@ func TestTeeRefusesWhatIsNoBody(t *testing.T) {
 		{http.StatusNotModified, "4", http.ErrBodyNotAllowed},
 		{http.StatusOK, "3", http.ErrContentLength},
 	} {
-		tee, w := transcript.NewTee(bare{}, longest, true)
+		tee, w := transcript.NewTee(bare{}, blocks.Limit{Bytes: longest}, new(memlimit.Hold), true)
 		w.Header().Set("Content-Length", tt.length)
 		w.WriteHeader(tt.status)
 		n, err := io.WriteString(w, "text")
@@ -252,8 +255,7 @@ func TestTeeWithoutItsClient(t *testing.T) {
 				require.Equal(t, survives, c.Unsent)
 				require.Equal(t, !survives, c.Failed)
 				if survives {
-					require.Equal(t, "a few more", string(c.Body))
-					require.Equal(t, []int64{0, 2, 6, 10}, c.Flushes)
+					require.Equal(t, new(bodyOf("a few more", 0, 2, 6, 10)).Blocks(), c.Body.Blocks())
 				}
 			})
 		})
@@ -278,13 +280,22 @@ func TestTeeOfAHijackedConnection(t *testing.T) {
 	c := <-copies
 	require.Equal(t, transcript.ErrHijacked, c.Err)
 	require.Empty(t, c.Body)
-	require.Empty(t, c.Flushes)
 
 	tee, w := transcript.NewTee(struct {
 		bare
 		hijacks
-	}{}, longest, false)
+	}{}, blocks.Limit{Bytes: longest}, new(memlimit.Hold), false)
 	_, _, err = http.NewResponseController(w).Hijack()
 	require.Equal(t, errCut, err)
 	require.NoError(t, tee.Finish().Err)
+}
+
+// bodyOf returns a body with flush points at the given offsets.
+func bodyOf(text string, offsets ...int64) (b blocks.Buffer) {
+	for _, offset := range offsets {
+		blocks.Write(&b, text[b.Size():offset])
+		b.Flush()
+	}
+	blocks.Write(&b, text[b.Size():])
+	return b
 }

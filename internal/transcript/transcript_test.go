@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/blocks"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/transcript"
 )
@@ -45,6 +46,10 @@ func read(ctx context.Context, r *transcript.Reader) (c copied) {
 	}
 }
 
+func newTranscript(keep int64) *transcript.Transcript {
+	return transcript.New(blocks.Limit{Bytes: keep}, nil)
+}
+
 func newReader(t *testing.T, tr *transcript.Transcript) *transcript.Reader {
 	t.Helper()
 	r, err := tr.Reader(func(error) {})
@@ -63,7 +68,7 @@ func write(t *testing.T, tr *transcript.Transcript, p []byte) {
 // Who comes at any time gets the same, byte for byte and flush for flush.
 func TestReadersGetTheSame(t *testing.T) {
 	for _, cause := range []error{nil, errCut} {
-		tr := transcript.New(plenty)
+		tr := newTranscript(plenty)
 		var all sync.WaitGroup
 		follow := func(want *copied) {
 			r := newReader(t, tr)
@@ -85,7 +90,7 @@ func TestReadersGetTheSame(t *testing.T) {
 		tr.Flush()
 		want.flushes = append(want.flushes, 0)
 		for i := range 300 {
-			p := bytes.Repeat([]byte{byte(i)}, rand.IntN(200))
+			p := bytes.Repeat([]byte{byte(i)}, rand.IntN(2000))
 			write(t, tr, p)
 			want.body = append(want.body, p...)
 			if rand.IntN(2) == 0 && len(p) > 0 {
@@ -114,7 +119,7 @@ func TestReadersGetTheSame(t *testing.T) {
 // A token is there as soon as it was written, and flushed as soon as it was.
 func TestReadersAreLive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		tr := transcript.New(plenty)
+		tr := newTranscript(plenty)
 		r := newReader(t, tr)
 		got := make(chan string, 1)
 		next := func() {
@@ -148,7 +153,7 @@ func TestReadersAreLive(t *testing.T) {
 // A context that ends, and a response that does, end a wait.
 func TestWaitsEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		tr := transcript.New(plenty)
+		tr := newTranscript(plenty)
 		ctx, cancel := context.WithCancelCause(t.Context())
 		ended := make(chan error, 2)
 		for range cap(ended) {
@@ -177,7 +182,7 @@ func TestWaitsEnd(t *testing.T) {
 // not begun any more.
 func TestLongerThanIsKept(t *testing.T) {
 	const keep = 64 << 10
-	tr := transcript.New(keep)
+	tr := newTranscript(keep)
 	slow, quick := newReader(t, tr), newReader(t, tr)
 	chunk := bytes.Repeat([]byte("x"), 1000)
 	for written := 0; written < 10*keep; written += len(chunk) {
@@ -202,7 +207,7 @@ func TestLongerThanIsKept(t *testing.T) {
 
 // Whoever is there gets all of a write that is larger than what is kept.
 func TestAWriteLargerThanIsKept(t *testing.T) {
-	tr := transcript.New(100)
+	tr := newTranscript(100)
 	r := newReader(t, tr)
 	large := bytes.Repeat([]byte("0123456789"), 100_000)
 	write(t, tr, []byte("head"))
@@ -221,7 +226,7 @@ func TestAWriteLargerThanIsKept(t *testing.T) {
 func TestTheFastestSetsThePace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const keep, size = 256 << 10, 1 << 10
-		tr := transcript.New(keep)
+		tr := newTranscript(keep)
 		behind := make(chan error, 2)
 		slow, err := tr.Reader(func(err error) { behind <- err })
 		require.NoError(t, err)
@@ -269,7 +274,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
-	tr := transcript.New(64 << 10)
+	tr := newTranscript(64 << 10)
 	chunk := bytes.Repeat([]byte("x"), 100)
 	heap := func() int64 {
 		runtime.GC()
@@ -295,7 +300,7 @@ func FuzzReaders(f *testing.F) {
 	f.Add([]byte("abc\x00def\x01"), uint16(3))
 	f.Add(bytes.Repeat([]byte{200, 0, 7}, 50), uint16(100))
 	f.Fuzz(func(t *testing.T, script []byte, keep uint16) {
-		tr := transcript.New(int64(keep))
+		tr := newTranscript(int64(keep))
 		r := newReader(t, tr)
 		pace := newReader(t, tr)
 		go func() { _ = read(t.Context(), pace) }()

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/blocks"
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/frames"
 	"github.com/reqlock/reqlock/internal/runs"
 	"github.com/reqlock/reqlock/internal/transcript"
@@ -21,6 +23,8 @@ const answerWithin = 500 * time.Millisecond
 // maxBlock is how long one read of a stream waits.
 const maxBlock = 500 * time.Millisecond
 
+var errNoReply = errors.New("join: the other process did not reply")
+
 // A source copies a run of another process to the transcript of a local run.
 type source struct {
 	run     *run
@@ -32,7 +36,8 @@ type source struct {
 	silence time.Duration // see hello.Silence
 	number  uint64        // number of the newest entry that was read
 	heard   time.Time     // time at which that entry was applied
-	unheard atomic.Bool   // whether the other process has no inbox
+	cursor  blocks.Cursor
+	unheard atomic.Bool // whether the other process has no inbox
 }
 
 // elsewhere makes r follow a run of another process instead of running the handler. It returns
@@ -42,11 +47,14 @@ func (r *run) elsewhere(ctx context.Context, c middleware.Call, name string) *vi
 	if others.Here(name) {
 		return nil // The local run no longer accepts followers.
 	}
-	s := &source{run: r, others: others, key: c.Key, name: name, id: rand.Text()}
+	s := &source{run: r, others: others, key: c.Key, name: name, id: rand.Text() + blocksSuffix}
 	r.setRemote(true) // Two processes must not follow each other.
 	if err := s.ask(); err != nil {
 		r.setRemote(false)
 		go func() { _ = s.say(context.Background(), verbLeave) }() // The request can still arrive.
+		if err != errNotHere && r.context.Err() == nil {           // The other process reports why it refuses.
+			degrade.Report(ctx, leaderUnreachable, err)
+		}
 		return nil
 	}
 	r.joined()
@@ -55,6 +63,7 @@ func (r *run) elsewhere(ctx context.Context, c middleware.Call, name string) *vi
 		r.left(nil)
 		return nil
 	}
+	r.transcript.WriteAhead() // The stream does not keep its entries for slow clients.
 	go s.receive()
 	return f
 }
@@ -76,7 +85,7 @@ func (s *source) ask() error {
 	case err != nil:
 		return err
 	case len(entries) == 0:
-		return errNotHere
+		return errNoReply
 	}
 	answer := frames.Frame(entries[0].Data)
 	var h hello
@@ -100,7 +109,8 @@ func (s *source) receive() {
 	for {
 		for _, e := range entries {
 			if s.number++; e.Number != s.number {
-				s.end(middleware.ErrNotShared, nil) // Entries are missing.
+				s.end(middleware.ErrNotShared, nil)
+				degrade.From(ctx).ReportInBackground(entriesMissing, nil)
 				return
 			}
 			if s.take(frames.Frame(e.Data)) {
@@ -114,6 +124,7 @@ func (s *source) receive() {
 		}
 		if s.dead() {
 			s.end(middleware.ErrLeaderLost, nil)
+			degrade.From(ctx).ReportInBackground(leaderUnreachable, middleware.ErrLeaderLost)
 			return
 		}
 		var err error
@@ -161,6 +172,11 @@ func (s *source) take(f frames.Frame) (last bool) {
 	case frames.Flushed:
 		_, _ = t.WriteString(f.Payload())
 		t.Flush()
+	case frames.Block:
+		if err := s.takeBlock(f); err != nil {
+			s.end(fmt.Errorf("%w: %w", middleware.ErrBrokenOff, err), nil)
+			return true
+		}
 	case frames.End:
 		var trailer http.Header
 		s.end(f.Decode(&trailer), trailer)
@@ -170,6 +186,19 @@ func (s *source) take(f frames.Frame) (last bool) {
 		return true
 	}
 	return false
+}
+
+func (s *source) takeBlock(f frames.Frame) error {
+	block, err := f.Block()
+	if err != nil {
+		return err
+	}
+	return s.cursor.Each(block, func(p []byte, flush bool) error {
+		if _, _ = s.run.transcript.Write(p); flush {
+			s.run.transcript.Flush()
+		}
+		return nil
+	})
 }
 
 // end ends the transcript.

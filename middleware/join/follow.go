@@ -11,7 +11,7 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 )
 
-// follow writes to w the response that another writes.
+// follow copies the leader's response to w.
 func (v *viewer) follow(w http.ResponseWriter, c middleware.Call) error {
 	defer v.leaveWithContext()()
 	v.reader.OnWriteDeadline(func(at time.Time) error {
@@ -20,7 +20,7 @@ func (v *viewer) follow(w http.ResponseWriter, c middleware.Call) error {
 	})
 	head, err := v.head(c)
 	switch {
-	case errors.Is(err, transcript.ErrBehind): // nothing of it was sent
+	case errors.Is(err, transcript.ErrBehind): // Nothing was sent yet.
 		return middleware.ErrNotShared
 	case err != nil:
 		return err
@@ -29,7 +29,7 @@ func (v *viewer) follow(w http.ResponseWriter, c middleware.Call) error {
 	head.Header.Apply(w.Header())
 	w.WriteHeader(head.Status)
 	err = transcript.Send(v.ctx, w, v.reader)
-	if err == nil && v.run.cut.Load() { // that may be a part, and nobody has said so
+	if err == nil && v.run.cut.Load() { // A stopped handler may have written only a part.
 		err = context.Cause(v.run.context)
 	}
 	if err != nil {
@@ -38,7 +38,7 @@ func (v *viewer) follow(w http.ResponseWriter, c middleware.Call) error {
 	return nil
 }
 
-// head waits for it, and for a handler that has not started no longer than it is to.
+// head waits for the head of the response. The handler must start before c.Until.
 func (v *viewer) head(c middleware.Call) (*transcript.Head, error) {
 	ctx, cancel := context.WithDeadlineCause(v.ctx, c.Until, middleware.ErrNotStarted)
 	defer cancel()

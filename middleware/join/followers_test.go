@@ -90,7 +90,7 @@ func TestFollowersAreSmall(t *testing.T) {
 	each := (all.all() - alone.all()) / followers
 	t.Logf("%+v alone, %+v with %d followers: %d bytes each; %+v when longer", alone, all, followers, each, longer)
 	assert.LessOrEqual(t, each, int64(16<<10))
-	assert.InDelta(t, long-short, longer.heap-all.heap, short, "the response is there once")
+	assert.Less(t, longer.heap-all.heap, int64(long-short), "the followers share one compressed copy")
 }
 
 // Two commands are what the leader takes its key with, and gives it back.

@@ -6,14 +6,14 @@ import (
 	"fmt"
 	"net/http"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/respwriter"
 	"github.com/reqlock/reqlock/internal/transcript"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// lead has the handler's response written to w, and to whoever joins, unless another
-// process has a run to follow.
+// lead runs the handler for w and for the followers, or follows an equal run of another process.
 func (v *viewer) lead(w http.ResponseWriter, r *http.Request, c middleware.Call) (led bool, err error) {
 	run := v.run
 	for {
@@ -31,7 +31,7 @@ func (v *viewer) lead(w http.ResponseWriter, r *http.Request, c middleware.Call)
 	}
 }
 
-// same finds what a Lead returns where another process is to be followed.
+// same returns the name of another process's run if err is a [lock.SameError].
 func (v *viewer) same(err error) (run string, ok bool) {
 	if v.run.of.others == nil {
 		return "", false
@@ -43,7 +43,7 @@ func (v *viewer) same(err error) (run string, ok bool) {
 	return same.Run, true
 }
 
-// record has lead write a response.
+// record calls lead and copies its response to the transcript.
 func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.ResponseWriter, *http.Request, middleware.Run) error) (err error) {
 	run, ctx := v.run, r.Context()
 	defer v.leaveWithContext()()
@@ -60,13 +60,13 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 		Client:     v.ctx,
 		Unsent:     v.cancel,
 		Run:        run.context,
-		Accept:     run.of.accept,
-		Refused:    func(error) { run.end(middleware.ErrNotShared) },
+		Accept:     run.accept,
+		Refused:    run.refuse,
 	})
 	cause := middleware.ErrRunFailed // unless lead returns
 	defer func() {
 		if _, ok := v.same(err); ok {
-			return // it has written nothing, and may be called again
+			return // Lead has written nothing and may be called again.
 		}
 		run.returned()
 		unsent := recorder.Finish(cause)
@@ -80,18 +80,33 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 	}()
 	err = lead(record, r.WithContext(run.context), run)
 	run.cut.Store(run.context.Err() != nil)
-	cause = err
+	if cause = err; errors.Is(err, middleware.ErrNotShared) {
+		degrade.Report(ctx, responseHidden, nil)
+	}
 	return err
 }
 
-// clientLeft tells that from a deadline of a middleware, and from a server that ends its
-// requests: net/http gives no cause.
+// clientLeft reports whether cause means a disconnect, for which net/http sets no cause.
 func clientLeft(cause error) bool { return cause == context.Canceled }
 
-// accept decides what is for others.
-func (s *Sharer) accept(h transcript.Head, header http.Header) error {
-	if transcript.Personal(h.Header, header) || !s.private && transcript.Private(header) {
-		return middleware.ErrNotShared
+// refuse ends the run for the followers, because only the leader's client can receive the response.
+func (r *run) refuse(reason error) {
+	r.end(middleware.ErrNotShared)
+	if reason != middleware.ErrNotShared && r.context.Err() == nil { // accept reports its own reasons
+		degrade.Report(r.context, responseHidden, reason)
 	}
-	return nil
+}
+
+// accept returns an error if the response must not be shared. It reports the problem even
+// without followers, because a duplicate that arrives later does not find the run.
+func (r *run) accept(h transcript.Head, header http.Header) error {
+	switch {
+	case transcript.Personal(h.Header, header):
+		degrade.Report(r.context, personalResponse, nil)
+	case !r.of.private && transcript.Private(header):
+		degrade.Report(r.context, privateResponse, nil)
+	default:
+		return nil
+	}
+	return middleware.ErrNotShared
 }

@@ -17,6 +17,10 @@ const (
 	verbLeave  = "leave"  // end of following
 )
 
+// blocksSuffix ends the name of a follower that supports [frames.Block]. Older leaders treat the
+// suffix as a part of the name.
+const blocksSuffix = "-z"
+
 // hello is the payload of the frame that accepts a follower.
 type hello struct {
 	Silence time.Duration // time without frames after which the leader counts as dead
@@ -38,12 +42,12 @@ func (s *Sharer) Receive(message runs.Message, work string) bool {
 	verb, from, key := parse(message.Text)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	m := s.mirrors[message.Run]
+	m := mirrorOf(s.mirrors[message.Run], from)
 	switch {
 	case verb == verbStay && m != nil:
 		m.followers[from] = time.Now()
 	case verb == verbFollow:
-		if m = s.mirror(m, work, message.Run, key); m == nil {
+		if m = s.mirrorFor(from, work, message.Run, key); m == nil {
 			return false
 		}
 		m.followers[from] = time.Now()

@@ -6,11 +6,14 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/frames"
 	"github.com/reqlock/reqlock/internal/runs"
 	"github.com/reqlock/reqlock/internal/transcript"
+	"github.com/reqlock/reqlock/middleware"
 )
 
 const (
@@ -29,10 +32,14 @@ var (
 
 // A mirror copies a run of this process to a Redis stream, from the first byte until the run
 // ends. While another process follows the stream, the mirror counts as one viewer.
+//
+// The stream keeps only recent entries. A process that starts to follow later gets a new mirror,
+// which sends the earlier part of the response in compressed blocks.
 type mirror struct {
 	*run
 	name       string // name of the run in other processes
-	streamName string // random, because a run can have several mirrors in sequence
+	streamName string // random, because a run can have several mirrors
+	compress   bool   // whether the followers support frames.Block
 	reader     *transcript.Reader
 	stream     runs.Stream
 
@@ -42,34 +49,52 @@ type mirror struct {
 	// Guarded by of.mu.
 	followers map[string]time.Time // time of each follower's last message
 	counted   bool                 // whether the mirror counts as a viewer
-	late      bool                 // whether the stream has lost its start
+	late      bool                 // whether the start of the stream is gone, or can be gone soon
 
 	// Used only by publish.
 	pruned time.Time // time of the last check for silent followers
-	number uint64    // number of the newest entry
-	sizes  []int64   // sizes of the entries that the stream keeps
-	size   int64     // sum of sizes
+	window window
 }
 
-// mirror returns m, or starts a mirror if m is nil. It returns nil if the run cannot be
-// followed. That includes a run that follows another process, so no cycle can form. The
-// caller holds the mutex.
-func (s *Sharer) mirror(m *mirror, work, name, key string) *mirror {
-	r := s.runs[work]
-	if r == nil || r.remote || m != nil && (m.run != r || m.late) {
+// mirrorOf returns the mirror that has a follower. For a follower that was pruned, it returns the
+// newest mirror. The caller holds the mutex.
+func mirrorOf(mirrors []*mirror, follower string) (m *mirror) {
+	for _, m = range mirrors {
+		if _, ok := m.followers[follower]; ok {
+			break
+		}
+	}
+	return m
+}
+
+// mirrorFor returns a mirror for a new follower, and starts one if necessary. It returns nil if
+// the run cannot be followed. That includes a run that follows another process, so no cycle can
+// form. The caller holds the mutex.
+func (s *Sharer) mirrorFor(follower, work, name, key string) *mirror {
+	r, compress := s.runs[work], strings.HasSuffix(follower, blocksSuffix)
+	if r == nil || r.remote {
 		return nil
 	}
-	if m != nil {
-		return m
+	for _, m := range s.mirrors[name] {
+		switch _, repeated := m.followers[follower]; {
+		case m.run != r:
+			return nil
+		case repeated, !m.late && m.compress == compress:
+			return m
+		}
 	}
 	reader, err := r.transcript.Reader(func(error) {})
 	if err != nil {
+		go s.reportTooLarge(r.context) // An observer can block.
 		return nil
 	}
-	m = &mirror{run: r, name: name, streamName: rand.Text(), reader: reader, followers: make(map[string]time.Time)}
+	m := &mirror{
+		run: r, name: name, streamName: rand.Text(), compress: compress, reader: reader,
+		followers: make(map[string]time.Time), window: window{limit: s.kept, ttl: r.ttl},
+	}
 	m.stream = s.others.Stream(key, m.streamName)
 	m.joinable, m.stopJoining = context.WithCancelCause(context.Background())
-	s.mirrors[name] = m
+	s.mirrors[name] = append(s.mirrors[name], m)
 	go m.publish()
 	return m
 }
@@ -106,13 +131,16 @@ func (m *mirror) pruneFollowers() {
 func (m *mirror) publish() {
 	defer m.reader.Close()
 	defer m.stopJoining(nil)
-	err := frames.Publisher{Reader: m.reader, Heartbeat: min(m.ttl/10, time.Second), Append: m.append}.Run(m.joinable)
+	err := frames.Publisher{Reader: m.reader, Heartbeat: min(m.ttl/10, time.Second), Append: m.appendWhileUseful, Compress: m.compress}.Run(m.joinable)
 	var trailer http.Header
 	if err == io.EOF {
 		trailer, err = m.reader.Trailer(), nil
 		if m.cut.Load() {
 			err = context.Cause(m.context)
 		}
+	}
+	if err == transcript.ErrBehind {
+		m.of.reportTooLarge(m.context)
 	}
 	if err != errAppendFailed {
 		_ = m.append(frames.Last(err, trailer))
@@ -121,25 +149,28 @@ func (m *mirror) publish() {
 	defer m.of.mu.Unlock()
 	clear(m.followers)
 	m.recount()
-	delete(m.of.mirrors, m.name)
+	m.of.mirrors[m.name] = slices.DeleteFunc(m.of.mirrors[m.name], func(other *mirror) bool { return other == m })
+	if len(m.of.mirrors[m.name]) == 0 {
+		delete(m.of.mirrors, m.name)
+	}
+}
+
+// appendWhileUseful is like append, but fails if the mirror has no followers and accepts none.
+func (m *mirror) appendWhileUseful(batch ...frames.Frame) error {
+	m.of.mu.Lock()
+	useless := m.late && len(m.followers) == 0
+	m.of.mu.Unlock()
+	if useless {
+		return middleware.ErrNotShared // reaches a follower that was pruned but still reads
+	}
+	return m.append(batch...)
 }
 
 // append adds frames to the stream. While there are followers, it retries for one TTL. After
 // that time the followers treat this process as dead.
 func (m *mirror) append(batch ...frames.Frame) error {
-	entries := make([]runs.Entry, len(batch))
-	for i, f := range batch {
-		m.number++
-		entries[i] = runs.Entry{Number: m.number, Data: string(f)}
-		m.sizes = append(m.sizes, int64(len(f)))
-		m.size += int64(len(f))
-	}
-	for m.size > m.of.kept && len(m.sizes) > len(batch) {
-		m.size -= m.sizes[0]
-		m.sizes = m.sizes[1:]
-	}
-	oldest := m.number - uint64(len(m.sizes)) + 1
-	if oldest > 1 {
+	entries, oldest := m.window.add(batch)
+	if oldest > 1 || m.window.halfFull() {
 		m.of.mu.Lock()
 		m.late = true
 		m.of.mu.Unlock()

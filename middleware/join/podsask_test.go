@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -197,7 +198,7 @@ func TestPodsThatAskInVain(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	line := redistest.NewProxy(t, server.Addr())
-	all := servePods(t, setup{}, server.Addr(), line.Addr())
+	all := servePods(t, setup{timeout: redisconn.DefaultTimeout}, server.Addr(), line.Addr())
 	leader, c := all[0].lead(all[0].get("leader"))
 	line.Lose("Silence") // a field of the answer
 	follower := all[1].send(all[1].get("follower"))

@@ -7,38 +7,39 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/detach"
+	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/internal/transcript"
 	"github.com/reqlock/reqlock/middleware"
 )
 
-// A run is a handler that runs, or waits to, and whoever waits for its response.
+// A run is a running or waiting handler, together with the viewers of its response.
 type run struct {
 	of         *Sharer
 	work       string
 	ttl        time.Duration
 	transcript *transcript.Transcript
-	context    context.Context // the handler's
+	context    context.Context // context of the handler
 	cancel     context.CancelCauseFunc
-	cut        atomic.Bool // it was stopped, and has ended the response
+	cut        atomic.Bool // whether the handler was stopped before it returned
 
-	except []string // runs of other processes that are not to be followed; the leader's
+	except []string // runs of other processes that cannot be followed; used only by the leader
 
 	detach   time.Duration // time that a recorded handler may run without viewers
 	detaches bool          // whether detach applies; guarded by of.mu
 	timer    detach.Timer  // runs while there are no viewers; guarded by of.mu
 
-	viewers int  // with of.mu
-	remote  bool // another process has it; with of.mu
+	viewers int  // guarded by of.mu
+	remote  bool // whether the run follows another process; guarded by of.mu
 }
 
-// newRun returns one with what ctx has, but for its end.
+// newRun returns a run whose context has the values of ctx, but not its cancellation.
 func newRun(ctx context.Context, s *Sharer, c middleware.Call) *run {
-	r := &run{of: s, work: c.Work, ttl: c.TTL, detach: c.Detach, transcript: transcript.New(s.kept)}
+	r := &run{of: s, work: c.Work, ttl: c.TTL, detach: c.Detach, transcript: transcript.New(s.kept, memlimit.ResponsePool(ctx))}
 	r.context, r.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
 	return r
 }
 
-// These are for [middleware.Run].
+// These methods implement [middleware.Run].
 func (r *run) Except() []string { return r.except }
 func (r *run) Started()         { r.transcript.Begin() }
 
@@ -63,7 +64,7 @@ func (r *run) ExtendDetach(lastRead func() time.Time) {
 // StopPacing lets the handler continue for those readers while all viewers are stalled.
 func (r *run) StopPacing() { r.transcript.StopPacing() }
 
-// returned says that the handler has.
+// returned records that the handler has returned.
 func (r *run) returned() {
 	r.of.mu.Lock()
 	defer r.of.mu.Unlock()
@@ -72,27 +73,29 @@ func (r *run) returned() {
 	r.timer.Stop()
 }
 
-// close has nobody join any more.
+// close rejects new followers.
 func (r *run) close() {
 	r.of.mu.Lock()
 	defer r.of.mu.Unlock()
 	r.of.remove(r)
 }
 
-// end has followers told why there is no response for them.
+// end passes cause to the followers instead of a response.
 func (r *run) end(cause error) {
 	r.close()
 	r.transcript.Break(cause)
 }
 
-// stopped has nobody join any more, in whatever process: the handler is to stop.
+// stopped rejects new followers in all processes, because the handler must stop.
 func (r *run) stopped() {
 	r.of.mu.Lock()
 	defer r.of.mu.Unlock()
 	r.of.remove(r)
-	for _, m := range r.of.mirrors {
-		if m.run == r {
-			m.stopJoining(errStopped)
+	for _, mirrors := range r.of.mirrors {
+		for _, m := range mirrors {
+			if m.run == r {
+				m.stopJoining(errStopped)
+			}
 		}
 	}
 }
@@ -103,14 +106,14 @@ func (r *run) stop(cause error) {
 	r.cancel(cause)
 }
 
-// joined is for a viewer that has not come by [Sharer.find].
+// joined counts a viewer that [Sharer.find] has not counted.
 func (r *run) joined() {
 	r.of.mu.Lock()
 	defer r.of.mu.Unlock()
 	r.count(1, nil)
 }
 
-// left is for each viewer, once. The last one stops the handler.
+// left must be called once for each viewer. The last call stops the handler.
 func (r *run) left(cause error) {
 	r.of.mu.Lock()
 	defer r.of.mu.Unlock()
@@ -136,25 +139,25 @@ func (r *run) abandon(cause error) {
 	r.cancel(cause)
 }
 
-// A viewer is one who waits for the response.
+// A viewer is a request that receives the response.
 type viewer struct {
 	run    *run
 	reader *transcript.Reader
-	ctx    context.Context // ends when nothing more is to be sent
+	ctx    context.Context // cancelled when the client needs no more data
 	cancel context.CancelCauseFunc
 	gone   sync.Once
 }
 
-// leader returns the viewer of a new run. That its client leaves does not end v.ctx: what
-// there is can still be sent, as far as the connection takes it.
+// leader returns the viewer of a new run. A disconnect does not cancel v.ctx, so the buffered
+// bytes are still sent if the connection accepts them.
 func (r *run) leader(ctx context.Context) *viewer {
 	v := &viewer{run: r}
 	v.ctx, v.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
-	v.reader, _ = r.transcript.Reader(v.cancel) // nothing is gone yet
+	v.reader, _ = r.transcript.Reader(v.cancel) // cannot fail on an empty transcript
 	return v
 }
 
-// follower returns a viewer, nil if it is too late.
+// follower returns a viewer, or nil if the start of the response was discarded.
 func (r *run) follower(ctx context.Context) *viewer {
 	v := &viewer{run: r}
 	v.ctx, v.cancel = context.WithCancelCause(ctx)
@@ -167,10 +170,10 @@ func (r *run) follower(ctx context.Context) *viewer {
 	return v
 }
 
-// leave has the run not go on for v. Only the first call counts.
+// leave stops counting v as a viewer. Only the first call has an effect.
 func (v *viewer) leave(cause error) { v.gone.Do(func() { v.run.left(cause) }) }
 
-// leaveWithContext is leave when v.ctx ends, unless the result is called before.
+// leaveWithContext calls leave when v.ctx is cancelled, unless stop is called first.
 func (v *viewer) leaveWithContext() (stop func() bool) {
 	return context.AfterFunc(v.ctx, func() { v.leave(context.Cause(v.ctx)) })
 }
@@ -179,4 +182,7 @@ func (v *viewer) close() {
 	v.leave(context.Cause(v.ctx))
 	v.cancel(nil)
 	v.reader.Close()
+	if context.Cause(v.ctx) == transcript.ErrBehind {
+		v.run.of.reportTooLarge(v.ctx)
+	}
 }

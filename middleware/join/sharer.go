@@ -15,11 +15,11 @@ import (
 // concurrently.
 type Sharer struct {
 	config
-	others runs.Link // to other processes; nil: this one only
+	others runs.Link // link to other processes, or nil
 
 	mu      sync.Mutex
-	runs    map[string]*run    // that may be joined, by work
-	mirrors map[string]*mirror // by the name of the run that other processes know
+	runs    map[string]*run      // joinable runs by their work
+	mirrors map[string][]*mirror // mirrors by the name of their run, oldest first
 }
 
 var (
@@ -35,7 +35,7 @@ func New(locks *redislock.Locker, opts ...Option) *Sharer {
 	if err != nil {
 		panic(fmt.Errorf("join: New: %w", err))
 	}
-	s := &Sharer{config: c, runs: make(map[string]*run), mirrors: make(map[string]*mirror)}
+	s := &Sharer{config: c, runs: make(map[string]*run), mirrors: make(map[string][]*mirror)}
 	if locks == nil {
 		return s
 	}
@@ -58,7 +58,7 @@ func (s *Sharer) Share(w http.ResponseWriter, r *http.Request, c middleware.Call
 	return false, v.follow(w, c)
 }
 
-// enter returns a viewer of the run that there is, or of one that it is to lead.
+// enter returns a viewer of the existing run, or the leader of a new run.
 func (s *Sharer) enter(ctx context.Context, c middleware.Call) (v *viewer, leads bool) {
 	for {
 		r, isNew := s.find(ctx, c)
@@ -68,12 +68,13 @@ func (s *Sharer) enter(ctx context.Context, c middleware.Call) (v *viewer, leads
 		if v = r.follower(ctx); v != nil {
 			return v, false
 		}
-		r.close() // its beginning is gone
+		r.close() // The start of the response was discarded.
 		r.left(nil)
+		s.reportTooLarge(ctx)
 	}
 }
 
-// find returns the run that there is, or a new one, with one more viewer.
+// find returns the existing run or a new one, and counts one more viewer.
 func (s *Sharer) find(ctx context.Context, c middleware.Call) (r *run, isNew bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -87,7 +88,7 @@ func (s *Sharer) find(ctx context.Context, c middleware.Call) (r *run, isNew boo
 	return r, isNew
 }
 
-// remove has nobody join a run any more. The mutex is held.
+// remove closes a run to new followers. The mutex is held.
 func (s *Sharer) remove(r *run) {
 	if s.runs[r.work] == r {
 		delete(s.runs, r.work)

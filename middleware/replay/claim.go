@@ -3,11 +3,14 @@ package replay
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/blocks"
 	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/internal/transcript"
@@ -21,6 +24,7 @@ type claim struct {
 	fence  uint64
 	method string
 	tee    *transcript.Tee
+	memory memlimit.Hold
 	tap    *modelapi.Tap
 
 	saveCalled atomic.Bool
@@ -51,7 +55,7 @@ func (c *claim) repeatable() bool { return c.of.repeatable || !c.entry.Keyed }
 // Writer implements [middleware.Claim].
 func (c *claim) Writer(w http.ResponseWriter) http.ResponseWriter {
 	var teed http.ResponseWriter
-	c.tee, teed = transcript.NewTee(w, c.of.maxResponse, c.entry.Keyed && c.of.detach > 0)
+	c.tee, teed = transcript.NewTee(w, c.of.maxResponse, &c.memory, c.entry.Keyed && c.of.detach > 0)
 	return c.tap.Wrap(teed, modelapi.ReadAll)
 }
 
@@ -62,6 +66,10 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 		return false
 	}
 	copied := c.tee.Finish()
+	defer func() {
+		copied.Body = blocks.Buffer{} // A stalled client can keep the request in memory.
+		c.memory.Set(0)
+	}()
 	r := c.tombstone(middleware.OutcomeUnknown) // unless the hooks return
 	defer func() {
 		if r != nil {
@@ -76,7 +84,7 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 
 // outcome returns the record for a response, or nil if a retry should run the handler.
 func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause error) *record {
-	answer := c.describe(copied.Header, copied.Body)
+	answer := c.describe(copied.Header, c.bodyForHooks(&copied.Body))
 	switch {
 	case c.of.transactional && c.saveCalled.Load():
 		return nil // After a commit, the record is written and Drop leaves it alone.
@@ -90,16 +98,27 @@ func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause erro
 	case !c.of.storable(answer):
 		return nil
 	case !c.entry.Keyed && (transcript.Personal(copied.Head.Header, copied.Header) || transcript.Private(copied.Header)):
+		degrade.Report(ctx, privateResponse, nil)
 		return nil
 	case errors.Is(copied.Err, transcript.ErrTooLong) && !transcript.Bodiless(c.method, copied.Head.Status):
+		degrade.Report(ctx, responseTooLarge, fmt.Errorf("it has %d bytes, and the limit is %v", copied.Size, c.of.maxResponse))
 		return c.tombstone(middleware.ResponseTooLarge)
 	case !c.complete(ctx, answer):
 		return c.tombstone(middleware.CutShort)
 	}
 	return &record{work: c.entry.Work, state: kept, response: response{
 		status: copied.Head.Status, header: storedHeader(copied.Head.Header), length: copied.Length,
-		body: string(copied.Body), flushes: copied.Flushes, trailer: storedTrailer(copied.Trailer),
+		body: copied.Body.Blocks(), trailer: storedTrailer(copied.Trailer),
 	}}
+}
+
+// bodyForHooks decompresses the body if a function of the application can read it.
+func (c *claim) bodyForHooks(b *blocks.Buffer) []byte {
+	if !c.of.hasHooks || b.Size() == 0 {
+		return nil
+	}
+	c.memory.Set(b.Memory() + b.Size())
+	return body(b.Blocks()).joined().Data
 }
 
 // tombstone returns the record that rejects retries, or nil if they may run.

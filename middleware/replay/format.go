@@ -3,7 +3,6 @@ package replay
 import (
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"maps"
 	"math"
 	"net/http"
@@ -12,35 +11,38 @@ import (
 	"github.com/reqlock/reqlock/internal/transcript"
 )
 
-// A record is what is kept of a request: that somebody answers it, what the response was, or
-// why there is none. In a store it has this format, version 1:
+// A record is a claim, a response, or the reason why a response is missing. Its stored format is:
 //
-//	version    1 byte, 1
-//	state      1 byte: c (claimed), r (a response), t (a tombstone)
-//	work       text: what the request has asked for
+//	version    1 byte: 2 for a response above maxSingleBlock, otherwise 1
+//	state      1 byte: c (claim), r (response), t (tombstone)
+//	work       text: the fingerprint of the request
 //
-//	of a tombstone:
-//	reason     text, a middleware.Reason
+//	for a tombstone:
+//	reason     text: a middleware.Reason
 //
-//	of a response:
+//	for a response:
 //	status     number
-//	length     number: 0, or 1 + the Content-Length that was declared
-//	set        header: lines in the place of those that were there
-//	added      header: lines behind those that were there
-//	deleted    list of texts: names of headers that were removed
+//	length     number: 0, or 1 + the declared Content-Length
+//	set        header: lines that replace existing lines
+//	added      header: lines that follow existing lines
+//	deleted    list of texts: names of removed headers
 //	trailer    header
-//	flushes    list of numbers: bytes of the body from each flush to the next
-//	coding     1 byte: 0, or 1 if the body is compressed with Zstandard (RFC 8878)
-//	size       number: bytes of the body, not compressed
-//	body       what is left
 //
-// A number is an unsigned varint of package encoding/binary, a text its number of bytes and
-// these, a list its number of elements and these. A header is a list of names, sorted, each
-// a text with the list of its lines, texts, behind it.
+//	and then in version 1:
+//	flushes    list of numbers: body bytes from each flush to the next
+//	coding     1 byte: 0, or 1 if the body is compressed with Zstandard (RFC 8878)
+//	size       number: body bytes before compression
+//	body       the remaining bytes
+//
+//	or in version 2:
+//	body       list of blocks; see [blocks.Block.Append]
+//
+// A number is a uvarint. A text or a list starts with its length. A header is a list of sorted
+// names, and each name is followed by the list of its lines.
 type record struct {
 	work   string
 	state  state
-	reason string // of a tombstone
+	reason string // set only for a tombstone
 	response
 }
 
@@ -55,25 +57,22 @@ const (
 type response struct {
 	status  int
 	header  transcript.Changes
-	length  int // as declared; -1: it was not
-	body    string
-	flushes []int64 // sizes of the body at which it was flushed, rising
+	length  int // the declared Content-Length, or -1
+	body    body
 	trailer http.Header
 }
 
-const version = 1
-
-// maxDecoded is how many bytes a body has at most.
-const maxDecoded = 64 << 20
+// The versions of the format. A release that has only the first one answers the second with 503.
+const firstVersion, blockVersion = 1, 2
 
 var (
 	errVersion = errors.New("replay: the record has the format of a newer version")
 	errFormat  = errors.New("replay: the data is not a record")
 )
 
-// encode returns the record as it is stored. Equal records are equal bytes.
+// encode returns the stored form of rec. Equal records have equal bytes.
 func (rec *record) encode() string {
-	e := encoder{version, byte(rec.state)}
+	e := encoder{rec.body.version(), byte(rec.state)}
 	e.text(rec.work)
 	switch rec.state {
 	case tombstone:
@@ -92,28 +91,18 @@ func (rec *response) encode(e *encoder) {
 	e.header(added)
 	e.texts(slices.Sorted(slices.Values(deleted)))
 	e.header(rec.trailer)
-	e.number(len(rec.flushes))
-	from := int64(0)
-	for _, to := range rec.flushes {
-		e.number(int(to - from))
-		from = to
-	}
-	coding, body := compress(rec.body)
-	*e = append(*e, coding)
-	e.number(len(rec.body))
-	*e = append(*e, body...)
+	rec.body.encode(e)
 }
 
-// decode reads what encode has returned, and keeps data where the body is not compressed. The
-// error is errVersion where a newer process has written it, as it may while one version
-// takes the place of another, and otherwise errFormat. The numbers in data decide on no
-// memory: lists grow with what is there, a body has maxDecoded bytes at most.
+// decode reverses encode, but does not decompress the body. The result shares its memory with
+// data, and its size is proportional to that of data. The error is errVersion or errFormat.
 func decode(data string) (*record, error) {
 	d := decoder{rest: data}
-	switch v := d.byte(); {
-	case v > version:
+	version := d.byte()
+	switch {
+	case version > blockVersion:
 		return nil, errVersion
-	case v < version: // or nothing
+	case version < firstVersion:
 		return nil, errFormat
 	}
 	rec := &record{state: state(d.byte()), work: d.text()}
@@ -122,11 +111,11 @@ func decode(data string) (*record, error) {
 	case tombstone:
 		rec.reason = d.text()
 	case kept:
-		rec.response.decode(&d)
+		rec.response.decode(&d, version)
 	default:
 		d.fail()
 	}
-	if rec.state != kept && d.rest != "" {
+	if d.rest != "" {
 		d.fail()
 	}
 	if d.err != nil {
@@ -135,29 +124,26 @@ func decode(data string) (*record, error) {
 	return rec, nil
 }
 
-func (rec *response) decode(d *decoder) {
+func (rec *response) decode(d *decoder, version byte) {
 	rec.status = d.number(999)
 	rec.length = d.number(math.MaxInt) - 1
 	set, added, deleted := d.header(), d.header(), d.texts()
 	rec.header = transcript.ChangesOf(set, added, deleted)
 	rec.trailer = d.header()
-	to := int64(0)
-	for range d.count() {
-		to += int64(d.number(maxDecoded))
-		rec.flushes = append(rec.flushes, to)
+	if version == firstVersion {
+		rec.body = d.singleBlock()
+	} else {
+		rec.body = d.blockList()
 	}
-	coding, size := d.byte(), d.number(maxDecoded)
-	if rec.status < 200 || to > int64(size) {
+	if rec.status < 200 {
 		d.fail()
 	}
-	if d.err != nil {
-		return
-	}
-	body, err := decompress(coding, d.rest, size)
-	if err != nil || len(body) != size {
-		d.err = fmt.Errorf("%w: its body", errFormat)
-	}
-	rec.body = body
+}
+
+// expand returns a copy of rec that is ready to be sent. See [body.expand].
+func (rec response) expand() (_ *response, err error) {
+	rec.body, err = rec.body.expand()
+	return &rec, err
 }
 
 type encoder []byte
@@ -184,7 +170,7 @@ func (e *encoder) header(h http.Header) {
 	}
 }
 
-// A decoder reads until there is an error. What it then returns means nothing.
+// A decoder reads the parts of a record. After an error, its methods return zero values.
 type decoder struct {
 	rest string
 	err  error
@@ -212,7 +198,7 @@ func (d *decoder) number(most uint64) int {
 	return int(n)
 }
 
-// count is of elements, each of which has a byte at least.
+// count reads the length of a list. Each element has at least one byte.
 func (d *decoder) count() int { return d.number(uint64(len(d.rest))) }
 
 func (d *decoder) text() string {

@@ -16,6 +16,7 @@ import (
 	"go.uber.org/goleak"
 	"pgregory.net/rapid"
 
+	"github.com/reqlock/reqlock/internal/blocks"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/transcript"
 )
@@ -36,6 +37,39 @@ func bytesOf(size int) string {
 	return string(p)
 }
 
+// flushed returns a body with flush points at the given offsets.
+func flushed(text string, offsets ...int64) body {
+	var b blocks.Buffer
+	for _, offset := range offsets {
+		blocks.Write(&b, text[b.Size():offset])
+		b.Flush()
+	}
+	blocks.Write(&b, text[b.Size():])
+	return b.Blocks()
+}
+
+func (b body) text() string { return string(b.joined().Data) }
+
+// load decodes a record and decompresses all of its body.
+func load(data string) (*record, error) {
+	rec, err := decode(data)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := blocks.Join(rec.body); err != nil {
+		return nil, errFormat
+	}
+	return rec, nil
+}
+
+// requireEqual compares records regardless of how their bodies are split and compressed.
+func requireEqual(t require.TestingT, want, got record) {
+	require.Equal(t, want.body.text(), got.body.text())
+	require.Equal(t, string(want.body.joined().Flushes), string(got.body.joined().Flushes))
+	want.body, got.body = nil, nil
+	require.Equal(t, want, got)
+}
+
 // examples are records of each kind.
 func examples() map[string]*record {
 	of := func(r response) *record { return &record{work: "print", state: kept, response: r} }
@@ -49,11 +83,12 @@ func examples() map[string]*record {
 		"claim without a print":  {state: claimed},
 		"tombstone":              {work: "print", state: tombstone, reason: "response_too_large"},
 		"nothing but the status": of(response{status: 204, length: -1}),
-		"a body":                 of(response{status: 200, length: 2, body: "hi", header: lines}),
-		"flushes and a trailer":  of(response{status: 201, length: -1, body: "onetwo", flushes: []int64{0, 3, 6}, trailer: http.Header{"X-Sum": {"6"}}}),
+		"a body":                 of(response{status: 200, length: 2, body: flushed("hi"), header: lines}),
+		"flushes and a trailer":  of(response{status: 201, length: -1, body: flushed("onetwo", 0, 3, 6), trailer: http.Header{"X-Sum": {"6"}}}),
 		"HEAD":                   of(response{status: 200, length: math.MaxInt - 1}),
-		"compressed":             of(response{status: 200, length: -1, body: text(3000), flushes: []int64{1, 2999}}),
-		"not compressed":         of(response{status: 200, length: -1, body: bytesOf(3000)}),
+		"compressed":             of(response{status: 200, length: -1, body: flushed(text(3000), 1, 2999)}),
+		"blocks":                 of(response{status: 200, length: -1, body: flushed(strings.Repeat("x", maxSingleBlock+1), 0, 7, maxSingleBlock)}),
+		"not compressed":         of(response{status: 200, length: -1, body: flushed(bytesOf(3000))}),
 	}
 }
 
@@ -61,9 +96,9 @@ func TestRecordsRoundTrip(t *testing.T) {
 	for name, rec := range examples() {
 		t.Run(name, func(t *testing.T) {
 			data := rec.encode()
-			got, err := decode(data)
+			got, err := load(data)
 			require.NoError(t, err)
-			require.Equal(t, rec, got)
+			requireEqual(t, *rec, *got)
 			require.Equal(t, data, got.encode())
 		})
 	}
@@ -86,9 +121,16 @@ func TestGoldenRecords(t *testing.T) {
 	const compressed = "0172057072696e74c80100000000000001801028b52ffd640007850000406162636465666768015408032ef52f7cab565b"
 	data, err := hex.DecodeString(compressed)
 	require.NoError(t, err)
-	rec, err := decode(string(data))
+	rec, err := load(string(data))
 	require.NoError(t, err)
-	require.Equal(t, strings.Repeat("abcdefgh", 256), rec.body)
+	require.Equal(t, strings.Repeat("abcdefgh", 256), rec.body.text())
+
+	const twoBlocks = "0272057072696e74c8010000000000" + "02" + "020102026869" + "8010001e28b52ffd640007850000406162636465666768015408032ef52f7cab565b"
+	data, err = hex.DecodeString(twoBlocks)
+	require.NoError(t, err)
+	rec, err = load(string(data))
+	require.NoError(t, err)
+	requireEqual(t, record{work: "print", state: kept, response: response{status: 200, length: -1, body: flushed("hi"+strings.Repeat("abcdefgh", 256), 2)}}, *rec)
 }
 
 // Equal records are equal bytes, whatever the order of their headers in memory.
@@ -113,10 +155,10 @@ func TestRecordsThatAreCut(t *testing.T) {
 	for name, rec := range examples() {
 		data := rec.encode()
 		for i := range len(data) {
-			_, err := decode(data[:i])
+			_, err := load(data[:i])
 			require.ErrorIs(t, err, errFormat, "%s, %d of %d bytes", name, i, len(data))
 		}
-		_, err := decode(data + "\x00")
+		_, err := load(data + "\x00")
 		require.ErrorIs(t, err, errFormat, "%s and a byte", name)
 	}
 }
@@ -134,18 +176,18 @@ func TestRecordsThatAreNone(t *testing.T) {
 	}
 	const ok, huge = "\xc8\x01", "\xff\xff\xff\xff\x7f"
 	zeros := strings.Repeat("\x00", 2000)
-	good, err := decode(response(ok, "\x00", "\x01\x02", "\x00", "\x02", "hi"))
+	good, err := load(response(ok, "\x00", "\x01\x02", "\x00", "\x02", "hi"))
 	require.NoError(t, err)
-	require.Equal(t, "hi", good.body)
-	good, err = decode(response(ok, "\x00", "\x00", "\x01", "\xd0\x0f", frame(zeros)))
+	require.Equal(t, "hi", good.body.text())
+	good, err = load(response(ok, "\x00", "\x00", "\x01", "\xd0\x0f", frame(zeros)))
 	require.NoError(t, err)
-	require.Equal(t, zeros, good.body)
+	require.Equal(t, zeros, good.body.text())
 
 	tests := []struct {
 		name, data string
 		want       error
 	}{
-		{"a newer version", "\x02" + (&record{state: claimed}).encode()[1:], errVersion},
+		{"a newer version", "\x03" + (&record{state: claimed}).encode()[1:], errVersion},
 		{"a much newer one", "\xff", errVersion},
 		{"an older one", "\x00c\x00", errFormat},
 		{"nothing", "", errFormat},
@@ -171,11 +213,10 @@ func TestRecordsThatAreNone(t *testing.T) {
 		{"a frame of more", response(ok, "\x00", "\x00", "\x01", "\xcf\x0f", frame(zeros)), errFormat},
 		{"a frame of less", response(ok, "\x00", "\x00", "\x01", "\xd1\x0f", frame(zeros)), errFormat},
 		{"two frames", response(ok, "\x00", "\x00", "\x01", "\xd0\x0f", frame(zeros)+frame(zeros)), errFormat},
-		{"two frames, of the size of both", response(ok, "\x00", "\x00", "\x01", "\xa0\x1f", frame(zeros)+frame(zeros)), errFormat},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			rec, err := decode(tt.data)
+			rec, err := load(tt.data)
 			require.ErrorIs(t, err, tt.want)
 			require.Nil(t, rec)
 			if tt.want == errFormat {
@@ -194,7 +235,7 @@ func TestDecodeIsBounded(t *testing.T) {
 	e, err := zstd.NewWriter(nil)
 	require.NoError(t, err)
 	defer e.Close()
-	bomb := string(e.EncodeAll(make([]byte, maxDecoded+1), nil))
+	bomb := string(e.EncodeAll(make([]byte, blocks.MaxBody+1), nil))
 	header := "\x01r\x00\xc8\x01\x00\x00\x00\x00\x00\x00\x01"
 	for name, data := range map[string]string{
 		"texts":                  "\x01r\x00\xc8\x01\x00\x00\x00\xff\xff\xff\xff\x0f",
@@ -203,7 +244,7 @@ func TestDecodeIsBounded(t *testing.T) {
 	} {
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
-		_, err = decode(data)
+		_, err = load(data)
 		runtime.ReadMemStats(&after)
 		require.ErrorIs(t, err, errFormat, name)
 		require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(1<<20), name)
@@ -212,7 +253,7 @@ func TestDecodeIsBounded(t *testing.T) {
 
 func TestCompression(t *testing.T) {
 	size := func(body string) int {
-		return len((&record{state: kept, response: response{status: 200, length: -1, body: body}}).encode()) - len("vspSSlsadtfcNN")
+		return len((&record{state: kept, response: response{status: 200, length: -1, body: flushed(body)}}).encode()) - len("vspSSlsadtfcNN")
 	}
 	require.Equal(t, 1023, size(strings.Repeat("x", 1023)), "too small to be worth it")
 	require.Less(t, size(strings.Repeat("x", 1024)), 100)
@@ -228,9 +269,9 @@ func TestCompressionIsConcurrent(t *testing.T) {
 	done := make(chan error)
 	for i := range 8 {
 		go func() {
-			rec := &record{state: kept, response: response{status: 200, length: -1, body: text(10_000 + i)}}
-			got, err := decode(rec.encode())
-			if err == nil && got.body != rec.body {
+			rec := &record{state: kept, response: response{status: 200, length: -1, body: flushed(text(10_000 + i))}}
+			got, err := load(rec.encode())
+			if err == nil && got.body.text() != rec.body.text() {
 				err = fmt.Errorf("another body of %d bytes", len(got.body))
 			}
 			done <- err
@@ -266,13 +307,12 @@ func draw(t *rapid.T) *record {
 			status: rapid.IntRange(200, 999).Draw(t, "status"),
 			header: transcript.ChangesOf(header.Draw(t, "set"), header.Draw(t, "added"), deleted),
 			length: rapid.IntRange(-1, math.MaxInt-1).Draw(t, "length"),
-			body:   strings.Repeat(anything.Draw(t, "body"), rapid.IntRange(0, 500).Draw(t, "times")),
 		}
 		rec.trailer = header.Draw(t, "trailer")
-		at := rapid.SliceOfNDistinct(rapid.Int64Range(0, int64(len(rec.body))), 0, 5, rapid.ID).Draw(t, "flushes")
-		if slices.Sort(at); len(at) > 0 {
-			rec.flushes = at
-		}
+		text := strings.Repeat(anything.Draw(t, "body"), rapid.IntRange(0, 5000).Draw(t, "times"))
+		at := rapid.SliceOfNDistinct(rapid.Int64Range(0, int64(len(text))), 0, 5, rapid.ID).Draw(t, "flushes")
+		slices.Sort(at)
+		rec.body = flushed(text, at...)
 	}
 	return rec
 }
@@ -281,7 +321,7 @@ func TestAnyRecordRoundTrips(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rec := draw(t)
 		data := rec.encode()
-		got, err := decode(data)
+		got, err := load(data)
 		require.NoError(t, err)
 		require.Equal(t, rec.state, got.state)
 		set, added, deleted := rec.header.Parts()
@@ -289,9 +329,9 @@ func TestAnyRecordRoundTrips(t *testing.T) {
 		require.Equal(t, []http.Header{set, added, rec.trailer}, []http.Header{gotSet, gotAdded, got.trailer})
 		require.ElementsMatch(t, deleted, gotDeleted)
 		rec.header, got.header = transcript.Changes{}, transcript.Changes{}
-		require.Equal(t, rec, got)
+		requireEqual(t, *rec, *got)
 		cut := rapid.IntRange(0, len(data)-1).Draw(t, "cut")
-		_, err = decode(data[:cut])
+		_, err = load(data[:cut])
 		require.Error(t, err)
 	})
 }
@@ -303,16 +343,16 @@ func FuzzDecode(f *testing.F) {
 	}
 	f.Add([]byte("\x02"))
 	f.Fuzz(func(t *testing.T, data []byte) {
-		rec, err := decode(string(data))
+		rec, err := load(string(data))
 		if err != nil {
 			require.Nil(t, rec)
 			return
 		}
-		require.LessOrEqual(t, len(rec.body), maxDecoded)
-		again, err := decode(rec.encode())
+		require.LessOrEqual(t, blocks.Len(rec.body), blocks.MaxBody)
+		again, err := load(rec.encode())
 		require.NoError(t, err)
 		require.Equal(t, rec.encode(), again.encode())
-		require.Equal(t, rec.response.body, again.response.body)
+		require.Equal(t, rec.body.text(), again.body.text())
 	})
 }
 
@@ -321,7 +361,7 @@ func BenchmarkRecord(b *testing.B) {
 	for _, body := range []struct{ name, text string }{
 		{"1KiB", text(1 << 10)}, {"64KiB", text(64 << 10)}, {"1MiB", text(1 << 20)}, {"1MiB random", bytesOf(1 << 20)},
 	} {
-		rec := &record{work: strings.Repeat("p", 32), state: kept, response: response{status: 200, length: -1, header: header, body: body.text}}
+		rec := &record{work: strings.Repeat("p", 32), state: kept, response: response{status: 200, length: -1, header: header, body: flushed(body.text)}}
 		data := rec.encode()
 		b.Run("encode/"+body.name, func(b *testing.B) {
 			b.ReportAllocs()
@@ -334,7 +374,7 @@ func BenchmarkRecord(b *testing.B) {
 			b.ReportAllocs()
 			b.SetBytes(int64(len(body.text)))
 			for b.Loop() {
-				if _, err := decode(data); err != nil {
+				if _, err := load(data); err != nil {
 					b.Fatal(err)
 				}
 			}

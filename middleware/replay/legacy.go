@@ -73,7 +73,7 @@ func (rec *Recorder) replayLegacy(w http.ResponseWriter, r *http.Request, e midd
 	if id, ok := rec.legacyID(e); ok {
 		if found, err := rec.store.Get(r.Context(), id); err == nil && found != nil {
 			if was, err := decode(found.Data); err == nil && was.state == kept && was.matches(e) {
-				return was.send(w, r)
+				return rec.send(w, r, e, found.Data, &was.response)
 			}
 		}
 	}

@@ -6,12 +6,12 @@ import (
 	"sync"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/middleware/records"
 )
 
-// memory is a [records.Store] in this process. Claims are of handlers that run here, so
-// there are as many as those, and they end with them: they are not counted, do not lapse and
-// are never let go. Of what is written the oldest is, when there is too much.
+// memory is the [records.Store] of one process. Claims end with their handlers, so they are not
+// counted and never expire. When the store is full, it removes the oldest written records.
 type memory struct {
 	maxEntries int
 	maxBytes   int64
@@ -19,10 +19,10 @@ type memory struct {
 	mu      sync.Mutex
 	all     map[records.ID]*memorized
 	written list.List // of *memorized, the oldest first
-	bytes   int64     // of those
+	bytes   int64     // size of the written records
 }
 
-// A memorized is a record.
+// A memorized is a record in memory.
 type memorized struct {
 	records.Record
 	id      records.ID
@@ -30,7 +30,7 @@ type memorized struct {
 	place   *list.Element // in written; nil for a claim
 }
 
-// overhead is about what a record takes beside its data and its name.
+// overhead is the approximate size of a record without its data and its name.
 const overhead = 512
 
 func (m *memorized) size() int64 {
@@ -61,24 +61,36 @@ func (s *memory) Claim(_ context.Context, id records.ID, c records.Claim) (*reco
 	return nil, nil
 }
 
-func (s *memory) Write(_ context.Context, id records.ID, fence uint64, data string, keep time.Duration) (bool, error) {
+func (s *memory) Write(ctx context.Context, id records.ID, fence uint64, data string, keep time.Duration) (bool, error) {
+	written, evicted := s.write(id, fence, data, keep)
+	for range evicted {
+		degrade.Report(ctx, recordEvicted, nil)
+	}
+	return written, nil
+}
+
+// write also returns the number of records that it has removed before their expiry.
+func (s *memory) write(id records.ID, fence uint64, data string, keep time.Duration) (written bool, evicted int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if m := s.find(id); m != nil && m.Fence != fence {
-		return m.Fence == 0 && m.Data == data, nil
+		return m.Fence == 0 && m.Data == data, 0
 	}
 	m := &memorized{Record: records.Record{Data: data}, id: id, expires: time.Now().Add(keep)}
-	if m.size() > s.maxBytes { // all others would go, and then this one
+	if m.size() > s.maxBytes { // Removing the other records would not help.
 		delete(s.all, id)
-		return true, nil
+		return true, 1
 	}
 	s.all[id] = m
 	m.place = s.written.PushBack(m)
 	s.bytes += m.size()
 	for s.written.Len() > s.maxEntries || s.bytes > s.maxBytes {
-		s.remove(s.written.Front().Value.(*memorized))
+		oldest := s.written.Front().Value.(*memorized)
+		if s.remove(oldest); time.Now().Before(oldest.expires) {
+			evicted++
+		}
 	}
-	return true, nil
+	return true, evicted
 }
 
 func (s *memory) Drop(_ context.Context, id records.ID, fence uint64) error {
@@ -90,8 +102,8 @@ func (s *memory) Drop(_ context.Context, id records.ID, fence uint64) error {
 	return nil
 }
 
-// find returns a record that has not expired, and lets go of what has: of the oldest two,
-// so that those that nobody asks for go as others come. The mutex is held.
+// find returns a record that has not expired. It also removes up to two expired records, so the
+// store needs no timer. The mutex is held.
 func (s *memory) find(id records.ID) *memorized {
 	now := time.Now()
 	for range 2 {

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"net/http"
 	"time"
+
+	"github.com/reqlock/reqlock/internal/blocks"
 )
 
 // An Option changes how a [Recorder] works. Where one is given twice the last wins.
@@ -14,20 +16,21 @@ type config struct {
 	keep        time.Duration
 	unkeyed     time.Duration // 0: requests without an Idempotency-Key are not recorded
 	detach      time.Duration
-	maxResponse int
+	maxResponse blocks.Limit
 	entries     int
 	bytes       int64
 	repeatable  bool
 	storable    func(Response) bool
 	complete    func(Response) bool // nil: the rules of Complete, applied while the handler writes
 
+	hasHooks      bool // whether storable or complete comes from the application
 	transactional bool
 }
 
 // Defaults of the options.
 const (
 	DefaultDetach      = 5 * time.Minute
-	DefaultMaxResponse = 1 << 20  // bytes
+	DefaultMaxResponse = 1 << 20  // bytes of a body that does not compress; see WithMaxResponse
 	DefaultEntries     = 10_000   // records
 	DefaultBytes       = 64 << 20 // bytes
 )
@@ -37,8 +40,8 @@ const minKeep = time.Second
 
 func newConfig(keep time.Duration, opts []Option) (config, error) {
 	c := config{
-		keep: keep, detach: DefaultDetach, maxResponse: DefaultMaxResponse, entries: DefaultEntries, bytes: DefaultBytes,
-		storable: Storable,
+		keep: keep, detach: DefaultDetach, entries: DefaultEntries, bytes: DefaultBytes,
+		maxResponse: blocks.Limit{Bytes: DefaultMaxResponse, Elastic: true}, storable: Storable,
 	}
 	var errs []error
 	if keep < minKeep {
@@ -51,10 +54,18 @@ func newConfig(keep time.Duration, opts []Option) (config, error) {
 		}
 		errs = append(errs, opt(&c))
 	}
-	if c.bytes < 2*(int64(c.maxResponse)+overhead) {
-		errs = append(errs, fmt.Errorf("WithMemory: %d bytes: must be twice those of a response (WithMaxResponse, %d) or more", c.bytes, c.maxResponse))
-	}
 	return c, errors.Join(errs...)
+}
+
+// fitMemory makes sure that the store in this process can hold two records of the largest size.
+func (c *config) fitMemory() error {
+	if c.bytes < 2*blocks.MaxStored {
+		c.maxResponse.Elastic = false
+	}
+	if c.bytes < 2*(c.maxResponse.Bytes+overhead) {
+		return fmt.Errorf("WithMemory: %d bytes: must be more than twice the size of a response (WithMaxResponse, %d)", c.bytes, c.maxResponse.Bytes)
+	}
+	return nil
 }
 
 // WithUnkeyed also records requests without an Idempotency-Key, and replays them for as
@@ -92,27 +103,30 @@ func WithDetach(most time.Duration) Option {
 	}
 }
 
-// WithMaxResponse sets how many bytes of a body are kept. A response that has
-// more is not: a request that repeats its Idempotency-Key is turned away as
-// middleware.ResponseTooLarge. So much is in memory for each handler that runs,
-// and several times as much for a moment when its response is recorded. The
-// default is [DefaultMaxResponse], 1 MiB. A record has to pass to or from Redis
-// within half a second, and one that does not counts as an outage for locks,
-// too: set no more than the network carries in 50 ms.
+// WithMaxResponse sets the size of the largest body that is recorded, before compression. The
+// maximum is 64 MiB. A retry of a larger response is rejected as middleware.ResponseTooLarge.
+//
+// By default, a body of up to 64 MiB (about 200,000 tokens of a chat stream) is recorded if it
+// compresses to at most half of its size and to at most 8 MiB. For other bodies, and for [Save],
+// the default is [DefaultMaxResponse].
+//
+// The option also applies to bodies that do not compress. A record must reach the store within
+// the timeout of one command, so allow no more than the network carries in a tenth of that time.
 func WithMaxResponse(bytes int) Option {
 	return func(c *config) error {
-		c.maxResponse = bytes
-		if bytes <= 0 || bytes > maxDecoded {
-			return fmt.Errorf("WithMaxResponse: %d bytes: must be from 1 to %d", bytes, maxDecoded)
+		c.maxResponse = blocks.Limit{Bytes: int64(bytes)}
+		if bytes <= 0 || bytes > blocks.MaxBody {
+			return fmt.Errorf("WithMaxResponse: %d bytes: must be from 1 to %d", bytes, blocks.MaxBody)
 		}
 		return nil
 	}
 }
 
-// WithMemory sets how many records, and bytes of them, are kept where they are kept in this
-// process: when there are more the oldest are let go. The defaults are [DefaultEntries] and
-// [DefaultBytes]. A request that repeats the Idempotency-Key of one that was let go runs its
-// handler again. Handlers that run are not counted. It has no effect with Redis or another store.
+// WithMemory limits the number and the compressed size of the records in this process. The
+// defaults are [DefaultEntries] and [DefaultBytes]. Beyond a limit, the oldest records are removed,
+// and their retries run the handler again. Running handlers are not counted. With less than 16 MiB,
+// [DefaultMaxResponse] also applies to bodies that compress. The option has no effect with Redis or
+// another store.
 func WithMemory(entries int, bytes int64) Option {
 	return func(c *config) error {
 		c.entries, c.bytes = entries, bytes
@@ -154,7 +168,7 @@ func WithTransactions() Option {
 // is too large.
 func WithStorable(f func(Response) bool) Option {
 	return func(c *config) error {
-		c.storable = f
+		c.storable, c.hasHooks = f, true
 		if f == nil {
 			return errors.New("WithStorable: the function is nil")
 		}
@@ -183,7 +197,7 @@ func Storable(r Response) bool {
 // has panicked, is never whole.
 func WithComplete(f func(Response) bool) Option {
 	return func(c *config) error {
-		c.complete = f
+		c.complete, c.hasHooks = f, true
 		if f == nil {
 			return errors.New("WithComplete: the function is nil")
 		}

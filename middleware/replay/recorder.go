@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/pending"
@@ -28,6 +29,7 @@ type Recorder struct {
 	legacy  bool // whether processes of the first release can share the store
 	canSave bool // whether handlers can call Save
 	lookups singleflight.Group
+	sending sending
 }
 
 var _ middleware.Recorder = (*Recorder)(nil)
@@ -41,6 +43,9 @@ var _ middleware.Recorder = (*Recorder)(nil)
 // with an error that lists every invalid argument.
 func New(locks *redislock.Locker, keep time.Duration, opts ...Option) *Recorder {
 	c, err := newConfig(keep, opts)
+	if locks == nil {
+		err = errors.Join(err, c.fitMemory())
+	}
 	if c.transactional {
 		err = errors.Join(err, errors.New("WithTransactions: use NewWithStore and a store in the application's database"))
 	}
@@ -88,7 +93,7 @@ func (rec *Recorder) Replay(w http.ResponseWriter, r *http.Request, e middleware
 	if found == nil {
 		return rec.replayLegacy(w, r, e)
 	}
-	return answer(w, r, e, found)
+	return rec.answer(w, r, e, found)
 }
 
 func id(e middleware.Entry) records.ID { return records.ID{Key: e.Key, Name: e.Name} }
@@ -106,13 +111,11 @@ func (rec *Recorder) lookUp(ctx context.Context, id records.ID) (*records.Record
 }
 
 // answer replays a record, or returns the reason why it cannot be replayed.
-func answer(w http.ResponseWriter, r *http.Request, e middleware.Entry, found *records.Record) error {
+func (rec *Recorder) answer(w http.ResponseWriter, r *http.Request, e middleware.Entry, found *records.Record) error {
 	was, err := decode(found.Data)
 	switch {
-	case err != nil && e.Keyed: // possibly a newer format, so the handler must not run, even with a fallback
-		return &middleware.DeniedError{Denial: middleware.Denial{Reason: middleware.Unavailable, Err: err}}
 	case err != nil:
-		return fmt.Errorf("%w: %w", lock.ErrUnavailable, err)
+		return unreadable(e, err)
 	case !was.matches(e):
 		return denied(middleware.Reused)
 	case found.Fence != 0:
@@ -120,8 +123,29 @@ func answer(w http.ResponseWriter, r *http.Request, e middleware.Entry, found *r
 	case was.state == tombstone:
 		return denied(middleware.Reason(was.reason))
 	default:
-		return was.send(w, r)
+		return rec.send(w, r, e, found.Data, &was.response)
 	}
+}
+
+// send replays resp, which is the decoded form of data.
+func (rec *Recorder) send(w http.ResponseWriter, r *http.Request, e middleware.Entry, data string, resp *response) error {
+	ready, done, err := rec.sending.open(r.Context(), data, resp)
+	switch {
+	case errors.Is(err, errFormat):
+		return unreadable(e, err)
+	case err != nil:
+		return err
+	}
+	defer done()
+	return ready.send(w, r)
+}
+
+// unreadable returns the error for a record that cannot be decoded.
+func unreadable(e middleware.Entry, err error) error {
+	if e.Keyed { // possibly a newer format, so the handler must not run, even with a fallback
+		return &middleware.DeniedError{Denial: middleware.Denial{Reason: middleware.Unavailable, Err: err}}
+	}
+	return fmt.Errorf("%w: %w", lock.ErrUnavailable, err)
 }
 
 func denied(reason middleware.Reason) error {
@@ -134,6 +158,7 @@ func (rec *Recorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.
 		return nil, cmp.Or(err, middleware.ErrReplayed)
 	}
 	c := &claim{of: rec, entry: e, fence: fence, method: r.Method, tap: modelapi.TapFrom(r.Context())}
+	c.memory.Pool = memlimit.ResponsePool(r.Context())
 	wanted := records.Claim{Fence: fence, Data: c.data(), Keep: c.keep(), Over: c.repeatable()}
 	ctx, sent := r.Context(), false
 	// The guard cannot repeat the whole call, because a store refuses a fence after its Drop.
@@ -153,10 +178,11 @@ func (rec *Recorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.
 	if found == nil {
 		return c, nil
 	}
-	switch err := answer(w, r, e, found); {
+	superseded := found.Fence < fence // read now, so that found can be freed during a slow replay
+	switch err := rec.answer(w, r, e, found); {
 	case err == nil:
 		return nil, middleware.ErrReplayed
-	case errors.Is(err, middleware.ErrInProgress) && found.Fence < fence: // the owner of the claim has lost the key
+	case errors.Is(err, middleware.ErrInProgress) && superseded: // the owner of the claim has lost the key
 		return nil, denied(middleware.OutcomeUnknown)
 	default:
 		return nil, err

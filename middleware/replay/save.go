@@ -95,7 +95,7 @@ func (s *saver) save(ctx context.Context, tx records.Tx, r Response) error {
 	if s.keyed {
 		s.claim.saveCalled.Store(true)
 	}
-	if err := r.validate(s.recorder.maxResponse); err != nil {
+	if err := r.validate(int(s.recorder.maxResponse.Bytes)); err != nil {
 		return err
 	}
 	write := records.TxWrite{ID: records.ID{Key: s.lease.Key()}, Fence: s.lease.Fence()}
@@ -119,7 +119,7 @@ func (c *claim) txWrite(r Response) records.TxWrite {
 		return name == "Content-Encoding" && r.Header.Get(name) == ""
 	})
 	data := c.encode(&record{work: c.entry.Work, state: kept, response: response{
-		status: r.Status, header: storedHeader(changes), length: r.contentLength(), body: string(r.Body),
+		status: r.Status, header: storedHeader(changes), length: r.contentLength(), body: bodyOf(r.Body),
 	}})
 	return records.TxWrite{ID: id(c.entry), Fence: c.fence, Data: data, Keep: c.keep()}
 }

@@ -6,18 +6,17 @@ import (
 	"maps"
 	"net/http"
 	"strconv"
-	"unsafe"
 
+	"github.com/reqlock/reqlock/internal/blocks"
 	"github.com/reqlock/reqlock/internal/transcript"
 	"github.com/reqlock/reqlock/middleware"
 )
 
-// ReplayedHeader, with the value "true", marks a response that was recorded. The name is ours:
-// the draft has none.
+// ReplayedHeader, with the value "true", marks a replayed response. The Idempotency-Key draft
+// defines no such header.
 const ReplayedHeader = "Idempotency-Replayed"
 
-// send writes the response as the handler has: a piece at a time, flushed where it was. Of
-// the length only that it was declared is from then.
+// send writes the response, and flushes where the handler flushed.
 func (rec *response) send(w http.ResponseWriter, r *http.Request) error {
 	h := w.Header()
 	rec.header.Apply(h)
@@ -26,7 +25,7 @@ func (rec *response) send(w http.ResponseWriter, r *http.Request) error {
 	case rec.length >= 0 && transcript.Bodiless(r.Method, rec.status):
 		h.Set("Content-Length", strconv.Itoa(rec.length))
 	case rec.length >= 0:
-		h.Set("Content-Length", strconv.Itoa(len(rec.body)))
+		h.Set("Content-Length", strconv.Itoa(blocks.Len(rec.body)))
 	}
 	w.WriteHeader(rec.status)
 	if err := rec.sendBody(w); err != nil {
@@ -38,25 +37,24 @@ func (rec *response) send(w http.ResponseWriter, r *http.Request) error {
 
 func (rec *response) sendBody(w http.ResponseWriter) error {
 	out := http.NewResponseController(w)
-	from := 0
-	for _, to := range rec.flushes {
-		if err := write(w, rec.body[from:to]); err != nil {
-			return err
+	send := func(p []byte, flush bool) error {
+		if len(p) > 0 {
+			if _, err := w.Write(p); err != nil {
+				return err
+			}
 		}
-		if err := out.Flush(); err != nil && !errors.Is(err, errors.ErrUnsupported) {
-			return err
+		if flush {
+			if err := out.Flush(); !errors.Is(err, errors.ErrUnsupported) {
+				return err
+			}
 		}
-		from = int(to)
-	}
-	return write(w, rec.body[from:])
-}
-
-func write(w http.ResponseWriter, s string) error {
-	if s == "" {
 		return nil
 	}
-	// Not io.WriteString: net/http would take that in pieces of 2 KiB. A Writer does not
-	// change what it is given, so the bytes of the string will do.
-	_, err := w.Write(unsafe.Slice(unsafe.StringData(s), len(s)))
-	return err
+	var cursor blocks.Cursor
+	for _, block := range rec.body {
+		if err := cursor.Each(block, send); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -3,12 +3,13 @@ package resume
 import (
 	"context"
 	"errors"
-	"io"
+	"fmt"
+	"sync/atomic"
 	"time"
 
-	"github.com/reqlock/reqlock/internal/frames"
+	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/internal/runs"
-	"github.com/reqlock/reqlock/internal/transcript"
 	"github.com/reqlock/reqlock/middleware"
 )
 
@@ -33,102 +34,114 @@ type appender struct {
 	id        runs.LogID
 	ttl       time.Duration
 	heartbeat time.Duration
-	queue     *transcript.Transcript // the part of the response that is not stored yet
+	queue     *queue
 	clients   clients
+	opened    atomic.Bool   // whether the store has accepted an update
 	finishing chan struct{} // closed when the handler has returned
 	done      chan struct{} // closed when run returns
-
-	// Used only by run until done is closed.
-	stored uint64 // number of entries
-	err    error  // the store's final error
 }
 
-// startAppender makes a new run visible to readers and starts its goroutine. The goroutine ends
-// after the queue has ended, or after the store has failed for one TTL.
+// startAppender makes a new run visible to readers and starts its goroutine. If the store is
+// unavailable, that goroutine opens the log later. It ends after the queue has ended, or after
+// the store has failed for one TTL.
 func (l *Log) startAppender(ctx context.Context, s middleware.Stream) (*appender, error) {
 	a := &appender{
 		log: l, id: runs.LogID{Owner: ownerOf(s), Run: newRun()},
 		ttl: s.TTL, heartbeat: min(s.TTL/10, l.detach/10, time.Second),
-		queue: transcript.NewQueue(), clients: clients{unblock: s.Unblock},
+		queue: newQueue(l.maxSize, memlimit.ResponsePool(ctx)), clients: clients{unblock: s.Unblock},
 		finishing: make(chan struct{}), done: make(chan struct{}),
 	}
-	if _, err := l.store.Append(ctx, a.id, runs.Update{Open: true, Running: a.ttl, Keep: l.keep}); err != nil {
+	switch err := a.append(ctx, runs.Update{Running: a.ttl}); {
+	case err == nil:
+	case ctx.Err() != nil, errors.Is(err, runs.ErrClosed):
 		return nil, err
+	default:
+		a.queue.notify()
 	}
-	reader, _ := a.queue.Reader(func(error) {}) // cannot fail on an empty queue
-	go a.run(reader)
+	go a.run(degrade.From(ctx))
 	return a, nil
 }
 
-func (a *appender) run(reader *transcript.Reader) {
+func (a *appender) run(problems *degrade.Reporter) {
 	defer close(a.done)
-	defer reader.Close()
-	cause := frames.Publisher{Reader: reader, Heartbeat: a.heartbeat, Append: a.appendBatch}.Run(context.Background())
-	if cause == io.EOF {
-		cause = nil
-	}
-	if a.err == nil {
-		a.store([]string{string(frames.Last(cause, nil))}, 0)
+	defer a.queue.discard()
+	switch err := a.copy(); {
+	case err == nil, a.queue.endedEmpty():
+	case errors.Is(err, runs.ErrFull):
+		problems.ReportInBackground(memoryFull, fmt.Errorf("the limit is %d bytes", a.log.memory))
+	default:
+		problems.ReportInBackground(storeFailed, err)
 	}
 }
 
-// appendBatch stores the head and the body. It does not store heartbeats, because they would
-// make the log of an idle stream grow without limit.
-func (a *appender) appendBatch(batch ...frames.Frame) error {
-	var entries []string
-	var size int
-	for _, f := range batch {
-		if f.Kind() == frames.Head || f.Kind() == frames.Body {
-			entries, size = append(entries, string(f)), size+len(f)
+// copy stores batches until the log has ended. An empty batch is a heartbeat.
+func (a *appender) copy() error {
+	for b := (batch{}); !b.final; {
+		if !b.more {
+			a.awaitBatch(b.body)
+		}
+		if b = a.queue.take(); !b.final {
+			b.Running = a.ttl
+		}
+		if err := a.store(b.Update); err != nil {
+			return err
 		}
 	}
-	if batch[0] != frames.Started { // The log is already open.
-		a.store(entries, a.ttl)
-	}
-	if a.err == nil && batch[0].Kind() == frames.Body && size < frames.BatchSize {
-		a.awaitNextBatch()
-	}
-	return a.err
+	return nil
 }
 
-func (a *appender) awaitNextBatch() {
-	interval := batchInterval
-	if a.clients.lastReadTime().IsZero() {
-		interval = unreadInterval
+// awaitBatch waits until the queue has changed or a heartbeat is due. If pause is true, it first
+// gives the handler time to write more events.
+func (a *appender) awaitBatch(pause bool) {
+	if pause {
+		interval := batchInterval
+		if a.clients.lastReadTime().IsZero() {
+			interval = unreadInterval
+		}
+		wait(a.finishing, min(interval, a.heartbeat))
 	}
+	wait(a.queue.changed, a.heartbeat)
+}
+
+func wait(signal <-chan struct{}, limit time.Duration) {
 	select {
-	case <-time.After(min(interval, a.heartbeat)):
-	case <-a.finishing:
+	case <-signal:
+	case <-time.After(limit):
 	}
 }
 
-// store appends entries or sets a.err. It retries for one TTL. After that time, readers treat
-// the run as lost.
-func (a *appender) store(entries []string, running time.Duration) {
-	u := runs.Update{After: a.stored, Entries: entries, Running: running, Keep: a.log.keep}
+// store retries an update for one TTL. After that time, readers treat the run as lost.
+func (a *appender) store(u runs.Update) error {
 	for start := time.Now(); ; time.Sleep(retryPause) {
-		read, err := a.log.store.Append(context.Background(), a.id, u)
-		switch {
-		case err == nil:
-			if a.stored += uint64(len(entries)); read {
-				a.clients.recordRead()
-			}
-			return
-		case errors.Is(err, runs.ErrGap), errors.Is(err, runs.ErrFull), errors.Is(err, runs.ErrClosed), time.Since(start) > a.ttl:
-			a.err = err
-			return
+		switch err := a.append(context.Background(), u); {
+		case err == nil, errors.Is(err, runs.ErrGap), errors.Is(err, runs.ErrFull), errors.Is(err, runs.ErrClosed),
+			time.Since(start) > a.ttl, !a.opened.Load() && a.queue.endedEmpty():
+			return err
 		}
 	}
+}
+
+func (a *appender) append(ctx context.Context, u runs.Update) error {
+	u.Keep = a.log.keep
+	select {
+	case <-a.finishing: // A newer run can hold the key by now, and must stay the latest one.
+	default:
+		u.Open = !a.opened.Load()
+	}
+	read, err := a.log.store.Append(ctx, a.id, u)
+	if err != nil {
+		return err
+	}
+	if a.opened.Store(true); read {
+		a.clients.recordRead()
+	}
+	return nil
 }
 
 // finish waits until the ended queue is stored, so that the process can exit after its last
-// request. It reports whether the store was full.
-func (a *appender) finish() (full bool) {
-	close(a.finishing)
-	select {
-	case <-a.done:
-		return errors.Is(a.err, runs.ErrFull)
-	case <-time.After(maxFinish):
-		return false
+// request. It does not wait for a store that has been unavailable from the start.
+func (a *appender) finish() {
+	if close(a.finishing); a.opened.Load() {
+		wait(a.done, maxFinish)
 	}
 }

@@ -12,8 +12,8 @@ import (
 // maxLag is how long a handler's own ID can take to appear in the log.
 const maxLag = 2 * time.Second
 
-func (l *Log) newReader(s middleware.Stream, run string) *reader {
-	return &reader{store: l.store, id: runs.LogID{Owner: ownerOf(s), Run: run}, ttl: s.TTL}
+func (l *Log) newReader(s middleware.Stream, from eventID) *reader {
+	return &reader{store: l.store, id: runs.LogID{Owner: ownerOf(s), Run: from.run}, ttl: s.TTL, from: from.position}
 }
 
 // locate converts a Last-Event-ID to the position after which the response starts. If lastID is
@@ -31,7 +31,7 @@ func (l *Log) locate(ctx context.Context, s middleware.Stream, lastID string) (e
 	case run == "":
 		return eventID{}, errBadID
 	}
-	return findOwnID(ctx, l.newReader(s, run), lastID)
+	return findOwnID(ctx, l.newReader(s, eventID{run: run}), lastID)
 }
 
 // findOwnID searches a log for an ID that the handler has set.

@@ -64,5 +64,6 @@ var (
 	errBadID    = deny(middleware.BadEventID, "")
 	errGone     = deny(middleware.StreamGone, "")
 	errTooLarge = deny(middleware.StreamGone, "the stream is too large to be resumed")
+	errNoMemory = deny(middleware.Unavailable, "the server is buffering too many responses")
 	errLost     = deny(middleware.Lost, "the rest of the stream was lost")
 )

@@ -3,6 +3,7 @@ package resume
 import (
 	"container/list"
 	"context"
+	"sort"
 	"sync"
 	"time"
 
@@ -25,6 +26,9 @@ type memory struct {
 type memoryLog struct {
 	id      runs.LogID
 	entries []string
+	removed uint64 // number of entries before entries[0]
+	archive []string
+	marks   []runs.Mark // end of each segment of archive
 	size    int64
 	read    bool
 	expires time.Time // zero while the run is running
@@ -45,11 +49,8 @@ func (m *memory) Append(_ context.Context, id runs.LogID, u runs.Update) (read b
 	if log == nil {
 		return false, runs.ErrGap
 	}
-	for i, entry := range u.Entries {
-		if u.After+uint64(i) == uint64(len(log.entries)) {
-			log.entries = append(log.entries, entry)
-			m.charge(log, entryOverhead+len(entry))
-		}
+	if u.After == log.removed+uint64(len(log.entries)) {
+		m.apply(log, u)
 	}
 	if m.evict(); m.free < 0 && len(u.Entries) > 0 {
 		m.remove(log)
@@ -63,6 +64,23 @@ func (m *memory) Append(_ context.Context, id runs.LogID, u runs.Update) (read b
 	return read, nil
 }
 
+func (m *memory) apply(log *memoryLog, u runs.Update) {
+	for _, s := range u.Archive {
+		log.archive, log.marks = append(log.archive, s.Data), append(log.marks, s.End)
+		m.charge(log, entryOverhead+len(s.Data))
+	}
+	if len(u.Archive) > 0 {
+		for _, entry := range log.entries {
+			m.charge(log, -entryOverhead-len(entry))
+		}
+		log.entries, log.removed = nil, u.After
+	}
+	for _, entry := range u.Entries {
+		log.entries = append(log.entries, entry)
+		m.charge(log, entryOverhead+len(entry))
+	}
+}
+
 func (m *memory) Latest(_ context.Context, owner runs.Owner) (string, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -71,19 +89,30 @@ func (m *memory) Latest(_ context.Context, owner runs.Owner) (string, error) {
 }
 
 func (m *memory) Read(_ context.Context, id runs.LogID, after uint64) (runs.Page, error) {
+	return m.page(id, func(log *memoryLog) []string { return log.entries[after-min(after, log.removed):] }), nil
+}
+
+func (m *memory) ReadArchive(_ context.Context, id runs.LogID, after runs.Mark) (runs.Page, error) {
+	return m.page(id, func(log *memoryLog) []string {
+		return log.archive[sort.Search(len(log.marks), func(i int) bool { return log.marks[i].After(after) }):]
+	}), nil
+}
+
+// page returns the first page of the data that unread selects.
+func (m *memory) page(id runs.LogID, unread func(*memoryLog) []string) runs.Page {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.evict()
 	log := m.logs[id]
 	if log == nil {
-		return runs.Page{}, nil
+		return runs.Page{}
 	}
 	log.read = true
-	rest, n := log.entries[after:], 0
+	rest, n := unread(log), 0
 	for size := 0; n < len(rest) && size < runs.PageSize; n++ {
 		size += len(rest[n])
 	}
-	return runs.Page{Entries: rest[:n:n], More: n < len(rest), Running: log.expires.IsZero()}, nil
+	return runs.Page{Entries: rest[:n:n], More: n < len(rest), Running: log.expires.IsZero()}
 }
 
 func (m *memory) charge(log *memoryLog, size int) {

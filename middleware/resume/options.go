@@ -4,13 +4,15 @@ import (
 	"errors"
 	"fmt"
 	"time"
+
+	"github.com/reqlock/reqlock/internal/blocks"
 )
 
 // The defaults of the options.
 const (
 	DefaultDetach  = 5 * time.Minute
 	DefaultKeep    = 5 * time.Minute
-	DefaultMaxSize = 8 << 20
+	DefaultMaxSize = 8 << 20 // for a stream that does not compress; see WithMaxSize
 	DefaultMemory  = 64 << 20
 )
 
@@ -18,13 +20,14 @@ const (
 type Option func(*config) error
 
 type config struct {
-	detach, keep    time.Duration
-	maxSize, memory int64
-	withoutIDs      bool
+	detach, keep time.Duration
+	maxSize      blocks.Limit
+	memory       int64
+	withoutIDs   bool
 }
 
 func newConfig(opts []Option) (config, error) {
-	c := config{detach: DefaultDetach, keep: DefaultKeep, maxSize: DefaultMaxSize, memory: DefaultMemory}
+	c := config{detach: DefaultDetach, keep: DefaultKeep, maxSize: blocks.Limit{Bytes: DefaultMaxSize, Elastic: true}, memory: DefaultMemory}
 	var errs []error
 	for i, opt := range opts {
 		if opt == nil {
@@ -50,10 +53,17 @@ func WithKeep(d time.Duration) Option {
 }
 
 // WithMaxSize sets how many bytes of one stream are logged, including the IDs. Only the clients
-// of the guarded route receive the rest, and resumed clients get an error event. The default is
-// [DefaultMaxSize], and the minimum is 1 KiB.
+// of the guarded route receive the rest, and resumed clients get an error event. The limit counts
+// bytes before compression, and the minimum is 1 KiB.
+//
+// By default, a stream of up to 64 MiB (about 200,000 tokens of a chat stream) is logged if it
+// compresses to at most half of its size and to at most 8 MiB. For other streams, the default is
+// [DefaultMaxSize].
 func WithMaxSize(bytes int64) Option {
-	return func(c *config) error { return set("WithMaxSize", &c.maxSize, bytes, 1<<10) }
+	return func(c *config) error {
+		c.maxSize.Elastic = false
+		return set("WithMaxSize", &c.maxSize.Bytes, bytes, 1<<10)
+	}
 }
 
 // WithMemory sets how many bytes all streams together can use in a Log without Redis. When the

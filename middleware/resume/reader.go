@@ -16,7 +16,7 @@ import (
 // maxPollInterval is the time between two reads of an idle log.
 const maxPollInterval = 250 * time.Millisecond
 
-// A reader reads the events of one log from the start.
+// A reader reads the events of one log. It can skip events before the position from.
 //
 // It polls. A blocking XREAD would occupy a connection per stream, and a Cluster would send
 // every pub/sub notification to all its nodes.
@@ -24,8 +24,10 @@ type reader struct {
 	store runs.LogStore
 	id    runs.LogID
 	ttl   time.Duration
+	from  uint64
 
-	entries  uint64           // number of entries read
+	entries  uint64           // number of the newest entry that was read
+	offset   uint64           // bytes of the stream that were read or skipped
 	position uint64           // position of the newest event
 	head     *transcript.Head // nil until the handler has started an event stream
 	splitter sse.Splitter
@@ -33,28 +35,35 @@ type reader struct {
 	caughtUp bool      // whether the latest read reached the end of the log
 	active   time.Time // time of the first read or the newest entry; zero before the first read
 
+	page    runs.Page // entries that were fetched but not read
+	archive archiveReader
+
 	// end is io.EOF after a complete response, the reason for an incomplete one, or nil.
 	end error
 }
 
-// read reads one page and calls emit for each event. If the previous call has caught up, read
-// waits first. An error comes from the store or from ctx.
-func (r *reader) read(ctx context.Context, emit func(sse.Event)) error {
-	page, err := r.fetch(ctx)
-	if err != nil {
-		return err
+// read reads one page or one archived block, and calls emit for each event. If the previous call
+// has caught up, read waits first. An error comes from the store or from ctx.
+func (r *reader) read(ctx context.Context, emit func(sse.Event)) (err error) {
+	if r.inArchive() {
+		return r.readSegment(ctx, emit)
 	}
-	if len(page.Entries) > 0 || r.active.IsZero() {
-		r.active = time.Now()
-	}
-	r.running, r.caughtUp = page.Running, !page.More
-	for _, entry := range page.Entries {
-		r.entries++
-		if r.end = r.decode(frames.Frame(entry), emit); r.end != nil {
-			return nil
+	if len(r.page.Entries) == 0 {
+		r.page, err = r.fetch(ctx, func() (runs.Page, error) { return r.store.Read(ctx, r.id, r.entries) })
+		if err != nil {
+			return err
+		}
+		if len(r.page.Entries) > 0 || r.active.IsZero() {
+			r.active = time.Now()
 		}
 	}
-	if r.caughtUp && !r.running {
+	for len(r.page.Entries) > 0 && r.end == nil && !r.inArchive() {
+		r.entries++
+		r.end = r.decode(frames.Frame(r.page.Entries[0]), emit)
+		r.page.Entries = r.page.Entries[1:]
+	}
+	r.running, r.caughtUp = r.page.Running, !r.page.More && !r.inArchive()
+	if r.end == nil && r.caughtUp && !r.running {
 		r.end = errLost
 	}
 	return nil
@@ -62,13 +71,13 @@ func (r *reader) read(ctx context.Context, emit func(sse.Event)) error {
 
 // fetch retries for one TTL, like the appender. The first read is not retried, so that a new
 // request fails quickly during an outage.
-func (r *reader) fetch(ctx context.Context) (runs.Page, error) {
+func (r *reader) fetch(ctx context.Context, read func() (runs.Page, error)) (runs.Page, error) {
 	var pause time.Duration
 	if r.caughtUp {
 		pause = min(max(batchInterval, time.Since(r.active)/4), maxPollInterval)
 	}
 	for start := time.Now(); runs.Sleep(ctx, pause); pause = retryPause {
-		page, err := r.store.Read(ctx, r.id, r.entries)
+		page, err := read()
 		if err == nil || r.active.IsZero() || errors.Is(err, runs.ErrClosed) || time.Since(start) > r.ttl {
 			return page, err
 		}
@@ -78,6 +87,15 @@ func (r *reader) fetch(ctx context.Context) (runs.Page, error) {
 
 // decode handles one frame and returns the value for r.end.
 func (r *reader) decode(f frames.Frame, emit func(sse.Event)) error {
+	if c, ok := parseCheckpoint(string(f)); ok {
+		r.entries, r.archive.end = c.number, c.archived
+		if c.archived.Position < r.from {
+			r.skipTo(c.archived)
+		}
+		if f = c.head; r.head != nil {
+			return nil
+		}
+	}
 	switch f.Kind() {
 	case frames.Head:
 		r.head = new(transcript.Head)
@@ -85,16 +103,22 @@ func (r *reader) decode(f frames.Frame, emit func(sse.Event)) error {
 			return fmt.Errorf("resume: decode the header: %w", err)
 		}
 	case frames.Body:
-		for e := range r.splitter.Split([]byte(f.Payload())) {
-			if _, hasID := e.Field("id"); hasID {
-				r.position++
-			}
-			emit(e)
-		}
+		r.split([]byte(f.Payload()), emit)
 	case frames.End:
 		return io.EOF
 	case frames.Broken:
 		return f.Err()
 	}
 	return nil
+}
+
+// split reads the next bytes of the stream.
+func (r *reader) split(p []byte, emit func(sse.Event)) {
+	r.offset += uint64(len(p))
+	for e := range r.splitter.Split(p) {
+		if _, hasID := e.Field("id"); hasID {
+			r.position++
+		}
+		emit(e)
+	}
 }

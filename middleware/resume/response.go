@@ -7,6 +7,8 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/internal/sse"
 	"github.com/reqlock/reqlock/middleware"
 )
@@ -17,10 +19,17 @@ const writeTimeout = 30 * time.Second
 
 // Resume implements [middleware.Resumer].
 func (l *Log) Resume(w http.ResponseWriter, r *http.Request, s middleware.Stream) (streamed bool, err error) {
+	pool := memlimit.ResponsePool(r.Context())
+	if pool.NearlyFull() {
+		degrade.Report(r.Context(), readerRejected, nil)
+		return false, errNoMemory
+	}
 	lastID := r.Header.Get(lastEventID)
 	from, err := l.locate(r.Context(), s, lastID)
 	if err == nil && from.run != "" {
-		resp := response{w: w, log: l.newReader(s, from.run), after: from.position, hasID: lastID != "", headOnly: r.Method == http.MethodHead}
+		resp := response{w: w, log: l.newReader(s, from), after: from.position, hasID: lastID != "", headOnly: r.Method == http.MethodHead}
+		resp.memory.Pool = pool
+		defer resp.memory.Set(0)
 		err = resp.copy(r.Context())
 		streamed = resp.started
 	}
@@ -42,6 +51,7 @@ type response struct {
 
 	unsent    []byte
 	hasEvents bool // whether the log has an event that the client does not have
+	memory    memlimit.Hold
 	started   bool
 }
 
@@ -115,6 +125,7 @@ func (resp *response) send() error {
 		return nil
 	}
 	resp.setDeadline(time.Now().Add(writeTimeout))
+	resp.memory.Set(int64(cap(resp.unsent) + cap(resp.log.splitter.Pending())))
 	if _, err := resp.w.Write(resp.unsent); err != nil {
 		return err
 	}

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/respwriter"
 	"github.com/reqlock/reqlock/internal/sse"
@@ -27,11 +28,9 @@ type writer struct {
 	tap      *modelapi.Tap
 	appender *appender
 	before   http.Header // header before the handler ran
-	room     int64       // bytes that the log can still take
 
 	committed bool // whether the handler has set the final status
 	logging   bool // whether writes are split into events and logged
-	tooLarge  bool
 
 	splitter sse.Splitter
 	ids      numbering
@@ -45,7 +44,7 @@ func (l *Log) Open(ctx context.Context, s middleware.Stream) (middleware.StreamL
 		return nil, fmt.Errorf("resume: open the log: %w", err)
 	}
 	return &writer{
-		ctx: ctx, tap: modelapi.TapFrom(ctx), appender: a, room: l.maxSize,
+		ctx: ctx, tap: modelapi.TapFrom(ctx), appender: a,
 		splitter: sse.Splitter{KeepEmptyLines: true}, ids: l.newNumbering(a.id.Run, s.Request),
 	}, nil
 }
@@ -72,11 +71,11 @@ func (w *writer) commit(status int) {
 	h := w.Header()
 	w.committed, w.logging = true, isResumable(status, w.tap.Format())
 	if !w.logging {
-		w.appender.queue.Complete(nil)
+		w.appender.queue.end(nil)
 		return
 	}
 	h.Del("Content-Length") // The IDs change the length.
-	w.appender.queue.Commit(transcript.Head{Status: status, Header: transcript.Diff(w.before, h).Storable()})
+	w.appender.queue.commit(transcript.Head{Status: status, Header: transcript.Diff(w.before, h).Storable()})
 }
 
 func (w *writer) Write(p []byte) (int, error) {
@@ -84,20 +83,20 @@ func (w *writer) Write(p []byte) (int, error) {
 	format := w.tap.Format()
 	if w.logging && format.Compressed { // Only the first bytes have shown the compression.
 		w.logging = false
-		w.appender.queue.Break(errGone)
+		w.appender.queue.end(errGone)
 	}
 	if !w.logging {
 		return w.Passthrough.Write(p)
 	}
 	w.events = w.events[:0]
+	queue, fits := w.appender.queue, true
 	for e := range w.splitter.Split(p) {
+		start := len(w.events)
 		w.events = w.ids.appendEvent(w.events, e, format.API)
+		fits = fits && queue.add(w.events[start:], w.ids.last.position)
 	}
-	if w.room -= int64(len(w.events)); w.room >= int64(len(w.splitter.Pending())) {
-		_, _ = w.appender.queue.Write(w.events)
-	} else {
-		w.logging, w.tooLarge = false, true
-		w.appender.queue.Break(errTooLarge)
+	if !fits || !queue.hasRoom(len(w.splitter.Pending())) {
+		w.stopAtLimit()
 		w.events = append(w.events, w.splitter.Pending()...)
 	}
 	w.appender.clients.beginWrite()
@@ -106,6 +105,13 @@ func (w *writer) Write(p []byte) (int, error) {
 		return 0, err
 	}
 	return len(p), nil
+}
+
+// stopAtLimit ends the log of a stream that is too large. The client still gets the rest.
+func (w *writer) stopAtLimit() {
+	w.logging = false
+	w.appender.queue.end(errTooLarge)
+	degrade.Report(w.ctx, responseTooLarge, fmt.Errorf("the limit is %v", w.appender.log.maxSize))
 }
 
 func (w *writer) WriteString(s string) (int, error)     { return w.Write([]byte(s)) }
@@ -127,7 +133,7 @@ func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	conn, rw, err := w.Passthrough.Hijack()
 	if err == nil {
 		w.commit(http.StatusSwitchingProtocols)
-		w.appender.queue.Break(errGone) // has an effect only if a stream has started
+		w.appender.queue.end(errGone) // has an effect only if a stream has started
 	}
 	return conn, rw, err
 }
@@ -136,22 +142,18 @@ func (w *writer) End(cause error) error {
 	w.out.RemoveHooks()
 	var rest []byte
 	if cause != nil {
-		w.appender.queue.Break(cause)
+		w.appender.queue.end(cause)
 	} else if w.logging {
 		rest = w.splitter.Pending() // Some servers omit the last empty line.
-		_, _ = w.appender.queue.Write(rest)
+		if !w.appender.queue.add(rest, w.ids.last.position) {
+			w.stopAtLimit()
+		}
 	}
-	w.appender.queue.Complete(nil)
-	full := w.appender.finish()
+	w.appender.queue.end(nil)
+	w.appender.finish()
 	if len(rest) > 0 {
 		_, _ = w.Passthrough.Write(rest) // An error means that the client is gone.
 	}
 	reportUnlogged(w.ctx, w.out.Status(), w.tap.Format())
-	switch log := w.appender.log; {
-	case w.tooLarge:
-		return fmt.Errorf("resume: a stream cannot be resumed because it exceeds %d bytes: raise WithMaxSize", log.maxSize)
-	case full:
-		return fmt.Errorf("resume: a stream cannot be resumed because the running streams exceed %d bytes: raise WithMemory", log.memory)
-	}
 	return nil
 }

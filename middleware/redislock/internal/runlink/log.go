@@ -1,6 +1,7 @@
 package runlink
 
 import (
+	"fmt"
 	"context"
 	"embed"
 	"time"
@@ -15,7 +16,7 @@ import (
 var files embed.FS
 
 var (
-	appendScript = wire.NewScript(3, wire.Source(files, "append.lua"))
+	appendScript = wire.NewScript(4, wire.Source(files, "append.lua"))
 	readScript   = wire.NewScript(2, wire.Source(files, "read.lua"))
 )
 
@@ -34,10 +35,10 @@ func (s logStore) latestKey(owner runs.Owner) string {
 	return wire.Key(s.router.Env.Prefix, owner.Key, ":resume:"+owner.Caller)
 }
 
-func (s logStore) keys(id runs.LogID) (latest, stream, marker string) {
+func (s logStore) keys(id runs.LogID) (latest, stream, archive, marker string) {
 	latest = s.latestKey(id.Owner)
 	stream = latest + ":" + id.Run
-	return latest, stream, stream + ":running"
+	return latest, stream, stream + ":archive", stream + ":running"
 }
 
 func (s logStore) do(ctx context.Context, op node.Op, key string, build node.BuildFunc) (*node.Call, error) {
@@ -46,8 +47,11 @@ func (s logStore) do(ctx context.Context, op node.Op, key string, build node.Bui
 }
 
 func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (read bool, err error) {
-	latest, stream, marker := s.keys(id)
-	args := []any{latest, stream, marker, id.Run, u.Open, u.After, wire.Millis(u.Running), wire.Millis(u.Running + u.Keep)}
+	latest, stream, archive, marker := s.keys(id)
+	args := []any{latest, stream, archive, marker, id.Run, u.Open, u.After, wire.Millis(u.Running), wire.Millis(u.Running + u.Keep), len(u.Archive)}
+	for _, segment := range u.Archive {
+		args = append(args, segmentID(segment.End), segment.Data)
+	}
 	for _, data := range u.Entries {
 		args = append(args, data)
 	}
@@ -67,7 +71,19 @@ func (s logStore) Latest(ctx context.Context, owner runs.Owner) (run string, err
 }
 
 func (s logStore) Read(ctx context.Context, id runs.LogID, after uint64) (runs.Page, error) {
-	_, stream, marker := s.keys(id)
+	_, stream, _, marker := s.keys(id)
+	return s.read(ctx, stream, marker, entryID(after))
+}
+
+func (s logStore) ReadArchive(ctx context.Context, id runs.LogID, after runs.Mark) (runs.Page, error) {
+	_, _, archive, marker := s.keys(id)
+	return s.read(ctx, archive, marker, segmentID(after))
+}
+
+// segmentID returns a stream ID. Redis orders these IDs like [runs.Mark.After].
+func segmentID(m runs.Mark) string { return fmt.Sprintf("%d-%d", m.Position, m.Offset) }
+
+func (s logStore) read(ctx context.Context, stream, marker, after string) (runs.Page, error) {
 	c, err := s.do(ctx, node.OpReadLog, stream, func(*node.Call) wire.Command {
 		return readScript.Command(stream, marker, after, runs.PageSize)
 	})

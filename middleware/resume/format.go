@@ -1,0 +1,85 @@
+package resume
+
+import (
+	"encoding/binary"
+	"errors"
+	"strings"
+
+	"github.com/reqlock/reqlock/internal/blocks"
+	"github.com/reqlock/reqlock/internal/frames"
+	"github.com/reqlock/reqlock/internal/runs"
+)
+
+// The entries of a short log are frames: a Head, the Body frames, and an End or Broken frame.
+//
+// When the events fill a block, the appender compacts the log. It adds the block as a segment to
+// the log's archive, and replaces all entries with a checkpoint. The frames of newer events follow
+// the checkpoint. The size of a log therefore does not depend on how the events were batched.
+//
+// Numbers in checkpoints and segments are 64-bit big-endian integers.
+
+// checkpointPrefix starts a checkpoint. A release without archives reads it as a Broken frame with
+// an invalid payload, and sends an error event. That release would skip a new kind of frame, and
+// serve a stream with a gap.
+const checkpointPrefix = frames.Broken + "\x80"
+
+var errDamaged = errors.New("resume: the log is damaged")
+
+// A checkpoint is the first entry of a compacted log.
+type checkpoint struct {
+	number   uint64    // number of this entry
+	archived runs.Mark // end of the archive
+	head     frames.Frame
+}
+
+func (c checkpoint) encode() string {
+	return string(appendNumbers([]byte(checkpointPrefix), c.number, c.archived.Position, c.archived.Offset)) + string(c.head)
+}
+
+func parseCheckpoint(entry string) (c checkpoint, ok bool) {
+	if entry, ok = strings.CutPrefix(entry, string(checkpointPrefix)); ok {
+		entry, ok = cutNumbers(entry, &c.number, &c.archived.Position, &c.archived.Offset)
+		c.head = frames.Frame(entry)
+	}
+	return c, ok
+}
+
+// A segment is a block with its place in the stream. It holds whole events, or one part of an
+// event that exceeds [blocks.MaxSize]. All parts of an event end at the position of that event,
+// so a search by position finds the first part.
+type segment struct {
+	start, end runs.Mark
+	block      blocks.Block
+}
+
+func (s segment) encode() runs.Segment {
+	data := appendNumbers(nil, s.start.Position, s.start.Offset, s.end.Position)
+	return runs.Segment{End: s.end, Data: string(s.block.Append(data))}
+}
+
+func parseSegment(data string) (s segment, err error) {
+	data, ok := cutNumbers(data, &s.start.Position, &s.start.Offset, &s.end.Position)
+	if !ok {
+		return segment{}, errDamaged
+	}
+	s.block, _, err = blocks.Parse(data)
+	s.end.Offset = s.start.Offset + uint64(s.block.Size)
+	return s, err
+}
+
+func appendNumbers(dst []byte, numbers ...uint64) []byte {
+	for _, n := range numbers {
+		dst = binary.BigEndian.AppendUint64(dst, n)
+	}
+	return dst
+}
+
+func cutNumbers(data string, numbers ...*uint64) (rest string, ok bool) {
+	if len(data) < 8*len(numbers) {
+		return "", false
+	}
+	for _, n := range numbers {
+		*n, data = binary.BigEndian.Uint64([]byte(data[:8])), data[8:]
+	}
+	return data, true
+}
