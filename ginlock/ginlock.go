@@ -65,6 +65,15 @@ func Resume(g *middleware.Guard) gin.HandlerFunc {
 	}
 }
 
+// Stop returns [middleware.Guard.Stop] as a gin handler. The route needs the same authentication
+// and parameters as the guarded one, and must not be behind a guard. Stop panics if g is nil.
+func Stop(g *middleware.Guard) gin.HandlerFunc {
+	if g == nil {
+		panic("ginlock: Stop: the Guard is nil")
+	}
+	return func(c *gin.Context) { g.Stop(c.Writer, Request(c)) }
+}
+
 // handlers runs the rest of gin's chain as an http.Handler.
 type handlers struct {
 	c          *gin.Context

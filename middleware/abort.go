@@ -73,7 +73,7 @@ func (req *request) endAfterPanic() {
 
 // outerResponds reports whether an outer guard with the same key has stopped the handler.
 func (req *request) outerResponds() bool {
-	return req.outerLease != nil && reasonFor(context.Cause(req.r.Context())) != ""
+	return req.outer != nil && reasonFor(context.Cause(req.r.Context())) != ""
 }
 
 // abort ends a partial response so that the client sees an error. It does not return.

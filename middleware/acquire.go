@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/outage"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -38,9 +39,11 @@ func queueBehind(o lock.Options, wait time.Duration) lock.Options {
 func (req *request) acquire(o lock.Options) (err error) {
 	g := req.guard
 	s := &scope{Context: req.ctx, guard: g, key: req.key, shared: req.run != nil}
-	s.outage = outage.Policy{Wait: req.outageWait, RequireRedis: g.fallback == nil && outage.LocksInRedis(g.locks)}
-	if req.outerLease != nil {
-		req.supervise(lock.NewContext(s, req.outerLease), req.outerLease)
+	s.outage = outage.Policy{Wait: req.outageWait, RequireRedis: g.fallback == nil && stores.KindOf(g.locks) == stores.Redis}
+	req.scope = s
+	if req.outer != nil {
+		s.outage.RequireRedis = req.outer.outage.RequireRedis
+		req.supervise(lock.NewContext(s, req.outer.lease), req.outer.lease)
 		return nil
 	}
 	started := req.elapsed()
@@ -60,7 +63,8 @@ func (req *request) acquire(o lock.Options) (err error) {
 		req.run.Started()
 		req.unwatchRun = context.AfterFunc(req.ctx, req.run.Stopped)
 	}
-	_, onFallback := req.lease.(*fallbackLease)
+	s.fallback, _ = req.lease.(*fallbackLease)
+	onFallback := s.fallback != nil
 	if g.fallback != nil && !onFallback {
 		g.fallback.primaryResponded(req.ctx)
 	}

@@ -17,9 +17,13 @@ import (
 //
 // A token limit makes the guard read the body; see [WithMaxBody]. The subject should
 // be the user, whatever the guard's key is, and all guards of a service should share
-// one Budget. Nested guards with the same Budget charge a request once.
+// one Budget. Nested guards with the same Budget charge a request once. With different
+// Budgets, each is charged, unless an inner guard responds without running its handler.
 func WithQuota(b Budget) Option {
-	return option(required("WithQuota: the Budget", b), func(c *config) { c.budget = b })
+	return option(required("WithQuota: the Budget", b), func(c *config) {
+		c.budgetReplaced = c.budgetReplaced || c.budget != nil && !same(c.budget, b)
+		c.budget = b
+	})
 }
 
 // A Budget limits what requests spend. It must be safe for concurrent use.

@@ -23,14 +23,14 @@ func (req *request) claimRecord() (out outcome, done bool) {
 	if req.entry == nil || req.guard.locks == lock.Open {
 		return outcome{}, false
 	}
-	if lease, onFallback := req.lease.(*fallbackLease); onFallback {
+	if lease := req.holder().fallback; lease != nil {
 		req.guard.problems.Report(req.ctx, notRecorded, lease.primaryErr)
 		return outcome{}, false
 	}
 	err := context.Cause(req.ctx)
 	if err == nil {
 		// Claims are ordered by fence. If the Locker has no fences, the clock has the same scale.
-		fence := cmp.Or(req.lease.Fence(), uint64(time.Now().UnixMicro()))
+		fence := cmp.Or(req.holder().lease.Fence(), uint64(time.Now().UnixMicro()))
 		req.claim, err = req.guard.recorder.Claim(req.w, req.r.WithContext(req.ctx), req.entry.Entry, fence)
 	}
 	if req.claim != nil {
@@ -57,8 +57,17 @@ func (req *request) claimRecord() (out outcome, done bool) {
 
 // store replaces the claim with the response, or drops the claim if the handler did not run.
 func (req *request) store(out *outcome) {
-	if req.claim != nil && req.claim.End(context.WithoutCancel(req.ctx), req.cause) {
+	if req.claim == nil {
+		return
+	}
+	if req.claim.End(context.WithoutCancel(req.ctx), req.cause) {
 		out.partial = true
+	}
+	if claim, ok := req.claim.(interface{ Pending() *pending.Signal }); ok && req.entry.Keyed {
+		req.holder().pendingRecord.Store(claim.Pending())
+	}
+	if req.outer != nil && req.entry.detach > 0 && req.cause == context.Canceled {
+		req.guard.problems.Report(req.ctx, innerDisconnect, nil)
 	}
 }
 
@@ -72,20 +81,19 @@ var errReleasePending = fmt.Errorf("middleware: %w: the key will be released whe
 // the release follows that write. Otherwise a retry would find a claim without a holder, and
 // would be rejected as OutcomeUnknown.
 func (req *request) releaseAfterStore(ctx context.Context) error {
-	lease := req.lease
-	claim, ok := req.claim.(interface{ Pending() *pending.Signal })
-	if !ok || !req.entry.Keyed || claim.Pending() == nil {
+	lease, stored := req.lease, req.scope.pendingRecord.Load()
+	if stored == nil {
 		return lease.Release(ctx)
 	}
 	if paired, ok := lease.(*pairedLease); ok {
 		paired.releaseSecondary(ctx) // the fallback must serve the key during the outage
 	}
-	limit := time.AfterFunc(maxPendingHold, claim.Pending().Fire)
+	limit := time.AfterFunc(maxPendingHold, stored.Fire)
 	release := func() error {
 		limit.Stop()
 		return lease.Release(ctx)
 	}
-	if !claim.Pending().Then(func() { _ = release() }) { // after a failure, the TTL frees the key
+	if !stored.Then(func() { _ = release() }) { // after a failure, the TTL frees the key
 		return release()
 	}
 	return errReleasePending

@@ -19,10 +19,12 @@ func (req *request) classify() (err error) {
 	if req.key, err = req.derive("key", g.key); err != nil {
 		return err
 	}
-	if req.outerLease = g.outerLease(r.Context(), req.key); req.outerLease != nil {
-		return nil
-	}
-	if g.mayLog(r.Context()) {
+	if req.outer = g.outerScope(r.Context(), req.key); req.outer != nil {
+		g.checkInner(r.Context(), req.outer.guard)
+		if g.recorder == nil || req.recordedByOuter() {
+			return nil
+		}
+	} else if g.mayLog(r.Context()) {
 		if err := req.identifyStream(); err != nil {
 			return err
 		}
@@ -35,7 +37,7 @@ func (req *request) classify() (err error) {
 	}
 	keyed := plan.Key != ""
 	plan.Records = plan.Records && (keyed || shareable(r))
-	joinable := g.mayJoin(r.Context()) && shareable(r)
+	joinable := req.outer == nil && g.mayJoin(r.Context()) && shareable(r)
 	if !joinable && !plan.Records && g.grace == 0 {
 		return nil
 	}
@@ -67,6 +69,10 @@ func (req *request) identify(body []byte, plan Plan) (err error) {
 	req.work = work
 	if keyed {
 		name, req.work = req.keyedIdentity(plan.Key, work)
+	}
+	if req.stream != nil && g.caller == nil {
+		// The user may be only in the context. The entry omits the user, because its values are stored.
+		req.work = fingerprint.Digest(nil).With(req.work, req.stream.Caller).Sum()
 	}
 	if plan.Records {
 		req.entry = &entry{Entry: Entry{Key: req.key, Name: name, Work: work, Keyed: keyed, LegacyWork: legacy}, detach: plan.Detach}

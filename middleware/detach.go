@@ -38,7 +38,8 @@ func (req *request) detachLimit() (limit time.Duration) {
 // detach replaces req.ctx if the handler may outlive its client. For a leader, the Sharer does it.
 func (req *request) detach() *detached {
 	limit := req.detachLimit()
-	if limit == 0 || req.run != nil {
+	// Under an outer lease, a detached handler would not be cancelled when that lease is lost.
+	if limit == 0 || req.run != nil || req.outer != nil {
 		return nil
 	}
 	d := &detached{parent: req.ctx, limit: limit}

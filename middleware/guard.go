@@ -48,6 +48,7 @@ func NewGuard(locks lock.Locker, key keyfuncs.Func, opts ...Option) (*Guard, err
 	if c.fallbackLocks != nil {
 		g.fallback = newFallbackLocker(locks, c.fallbackLocks, c.observer)
 	}
+	g.checkSetUp()
 	return g, nil
 }
 

@@ -35,7 +35,7 @@ func (req *request) runHandler() outcome {
 	req.cause = endCause(ctx, req.next, !sent.Written() && respwriter.RouterMayRespond(w))
 	reason := reasonFor(req.cause)
 	if reason == "" || req.outerResponds() || sent.Written() && !partial(w, req.r, sent) {
-		return outcome{ran: true}
+		return outcome{ran: true, bypassed: req.scope.bypassed()}
 	}
 	return outcome{ran: true, partial: sent.Written(), denial: new(newDenial(reason, 0, req.cause)), encoding: encoding}
 }
@@ -43,7 +43,7 @@ func (req *request) runHandler() outcome {
 // announce sets the role header, and counts a handler that runs on the fallback.
 func (req *request) announce() {
 	switch {
-	case req.outerLease != nil || !req.guard.mayJoin(req.r.Context()):
+	case req.outer != nil || !req.guard.mayJoin(req.r.Context()):
 	case req.waited:
 		req.setRole(roleQueued)
 	default:

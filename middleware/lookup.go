@@ -42,7 +42,8 @@ func (req *request) lookUp() (out outcome, done bool) {
 // mayRunUnrecorded reports whether the handler may run although the Recorder failed
 // with err. With an Idempotency-Key, that requires a fallback and a real outage.
 func (req *request) mayRunUnrecorded(err error) bool {
-	return !is[*DeniedError](err) && (!req.entry.Keyed || req.guard.fallback != nil && !errors.Is(err, lock.ErrBusy))
+	hasFallback := req.guard.fallback != nil || req.outer != nil && req.outer.guard.fallback != nil
+	return !is[*DeniedError](err) && (!req.entry.Keyed || hasFallback && !errors.Is(err, lock.ErrBusy))
 }
 
 // replayed reports a replay to the observer. err is nil if the client received all of it.

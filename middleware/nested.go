@@ -1,10 +1,13 @@
 package middleware
 
 import (
+	"cmp"
 	"context"
 	"reflect"
+	"sync/atomic"
 
 	"github.com/reqlock/reqlock/internal/outage"
+	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -17,6 +20,12 @@ type scope struct {
 	lease  lock.Lease // nil unless this guard has acquired the key
 	shared bool       // whether the response goes through a Sharer
 	outage outage.Policy
+
+	fallback *fallbackLease // nil unless the lease comes from the fallback
+
+	// Inner guards can set these fields, possibly from other goroutines.
+	pendingRecord           atomic.Pointer[pending.Signal] // write that must precede the release, or nil
+	innerRan, innerBypassed atomic.Bool                    // whether an inner guard has responded with, or without, its handler
 }
 
 type scopeKey struct{}
@@ -40,17 +49,39 @@ func findScope(ctx context.Context, matches func(*scope) bool) *scope {
 	return s
 }
 
-// outerLease returns the valid lease of an outer guard with the same Locker and key,
-// or nil. A request that acquired that key again would wait for itself.
-func (g *Guard) outerLease(ctx context.Context, key string) lock.Lease {
-	holdsKey := func(s *scope) bool {
-		return s.key == key && (s.guard == g || same(s.guard.locks, g.locks)) && s.lease != nil && s.lease.Context().Err() == nil
-	}
-	if s := findScope(ctx, holdsKey); s != nil {
-		return s.lease
-	}
-	return nil
+// outerScope returns the scope of an outer guard that has a valid lease on key in the same
+// Locker, or nil. A request that acquired that key again would wait for itself.
+func (g *Guard) outerScope(ctx context.Context, key string) *scope {
+	return findScope(ctx, func(s *scope) bool { return s.sameLock(g, key) && s.lease != nil && s.lease.Context().Err() == nil })
 }
+
+func (s *scope) sameLock(g *Guard, key string) bool {
+	return s.key == key && (s.guard == g || same(s.guard.locks, g.locks))
+}
+
+// holder returns the scope of the guard that has acquired the request's key.
+func (req *request) holder() *scope { return cmp.Or(req.outer, req.scope) }
+
+// recordedByOuter reports whether an outer guard on the same key has a Recorder. A second claim
+// would have the same name and fence.
+func (req *request) recordedByOuter() bool {
+	records := func(s *scope) bool { return s.sameLock(req.guard, req.key) && s.guard.recorder != nil }
+	return req.outer != nil && findScope(req.r.Context(), records) != nil
+}
+
+// reportToOuter records in the next outer guard whether the application's handler has run.
+func (req *request) reportToOuter(out outcome) {
+	switch s, ok := req.r.Context().Value(scopeKey{}).(*scope); {
+	case !ok:
+	case out.ran && !out.bypassed:
+		s.innerRan.Store(true)
+	default:
+		s.innerBypassed.Store(true)
+	}
+}
+
+// bypassed reports whether an inner guard has rejected, joined or replayed the request.
+func (s *scope) bypassed() bool { return s.innerBypassed.Load() && !s.innerRan.Load() }
 
 // mayJoin reports whether g can share responses. It cannot inside a shared response.
 // It also cannot inside a guard with the same Sharer, because the request could then

@@ -34,6 +34,8 @@ type config struct {
 	budget   Budget
 	noRole   bool
 
+	budgetReplaced bool // whether a WithQuota has replaced another Budget
+
 	resumer      Resumer
 	streamCaller keyfuncs.Func // argument of WithResume
 

@@ -20,8 +20,10 @@ import (
 //   - [OutcomeUnknown] or [CutShort] if the first attempt left no complete response.
 //
 // If the Locker or the Recorder is unavailable, a request with an Idempotency-Key is
-// rejected as [Unavailable]. With [WithFallback] it runs and is not recorded. A guard
-// inside a guard that holds the same key records nothing.
+// rejected as [Unavailable]. With [WithFallback] it runs and is not recorded.
+//
+// If an outer guard holds the same key, only the outermost guard with this option records.
+// A disconnect then cancels the handler, unless the guard that holds the key has the option.
 func WithReplay(r Recorder) Option {
 	return option(required("WithReplay: the Recorder", r), func(c *config) { c.recorder = r })
 }
@@ -55,7 +57,7 @@ func (req *request) handlerContext() context.Context {
 	rec, ok := req.guard.recorder.(interface {
 		HandlerContext(context.Context, *http.Request, Claim) context.Context
 	})
-	if !ok || req.outerLease != nil {
+	if !ok || req.recordedByOuter() {
 		return req.ctx
 	}
 	return rec.HandlerContext(req.ctx, req.r, req.claim)

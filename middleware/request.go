@@ -27,12 +27,12 @@ type request struct {
 	outageWait *outage.Wait // nil without WithOutageWait
 
 	// classify
-	key        string
-	outerLease lock.Lease // lease of an outer guard that holds the same key, or nil
-	work       string     // value that equal requests share; "" if the request equals no other
-	entry      *entry     // nil if the response is not recorded
-	stream     *resumable // nil if the response is not resumable
-	joinable   bool
+	key      string
+	outer    *scope     // scope of an outer guard that holds the same key, or nil
+	work     string     // value that equal requests share; "" if the request equals no other
+	entry    *entry     // nil if the response is not recorded
+	stream   *resumable // nil if the response is not resumable
+	joinable bool
 
 	// execute; later stages wrap ctx and w for the handler
 	ctx      context.Context
@@ -41,8 +41,9 @@ type request struct {
 	detached *detached // nil if a disconnect cancels ctx immediately
 
 	// acquire
+	scope      *scope
 	waited     bool          // whether the request has waited for another one
-	lease      lock.Lease    // nil until acquired, and nil under outerLease
+	lease      lock.Lease    // nil until acquired, and nil if an outer guard holds the key
 	acquired   time.Duration // time from arrival to the lease
 	limit      *limitedLease // nil without WithMaxHold
 	stalls     *stallWatch
@@ -73,6 +74,7 @@ func (g *Guard) newRequest(w http.ResponseWriter, r *http.Request, next http.Han
 // client has received the complete response of another request.
 type outcome struct {
 	ran      bool     // whether the handler ran
+	bypassed bool     // whether the handler reached an inner guard that did not run its own
 	partial  bool     // whether the response has started and must be aborted
 	denial   *Denial  // reason for rejecting the request or stopping its handler, or nil
 	encoding []string // Content-Encoding from before a stopped handler ran

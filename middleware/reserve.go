@@ -72,6 +72,9 @@ func (req *request) settle() {
 	if !req.reserved {
 		return
 	}
+	if spending, ok := req.spending.(interface{ Waive() }); ok && req.scope.bypassed() {
+		spending.Waive()
+	}
 	if spending, ok := req.spending.(overlappingSpending); ok && req.claim != nil {
 		defer req.startSettle() // even if an outer writer panics
 		spending.EndResponse(req.cause)

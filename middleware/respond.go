@@ -15,6 +15,7 @@ const statusClientClosedRequest = 499
 // respond finishes the response after the key has been released, and reports whether
 // the handler ran.
 func (req *request) respond(out outcome) (ran bool) {
+	req.reportToOuter(out)
 	switch ctx := req.r.Context(); {
 	case out.denial != nil && !out.ran && clientLeft(ctx):
 		req.observe(ctx, lock.Abandoned{Key: req.key, Wait: req.elapsed()})

@@ -32,6 +32,9 @@ type Problem struct {
 	Message string // description of the effect and the remedy
 }
 
+// A Limited feature has a Problem that a guard reports when it is created.
+type Limited interface{ Problem() Problem }
+
 // A Reporter sends the problems of one guard to its observer. It is safe for concurrent use.
 type Reporter struct {
 	Observer lock.Observer

@@ -21,15 +21,3 @@ func From(ctx context.Context) Policy {
 	}
 	return Policy{}
 }
-
-// RedisLocker marks the Lockers that keep their locks in Redis. Embedding it under an
-// unexported alias adds nothing to a Locker's API.
-type RedisLocker struct{}
-
-func (RedisLocker) locksInRedis() {}
-
-// LocksInRedis reports whether locker embeds [RedisLocker].
-func LocksInRedis(locker any) bool {
-	_, ok := locker.(interface{ locksInRedis() })
-	return ok
-}

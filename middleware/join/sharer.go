@@ -2,12 +2,15 @@ package join
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"sync"
 
 	"github.com/reqlock/reqlock/internal/runs"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
@@ -27,19 +30,34 @@ var (
 	_ runs.Receiver     = (*Sharer)(nil)
 )
 
-// New returns a Sharer for all processes that use the same Redis and prefix as locks, which
-// must be the guard's Locker. If locks is nil or a quorum, only requests of this process
-// share responses. Several guards can use one Sharer. New panics on invalid options.
+// For returns the Sharer for guards that use l. With a Locker from redislock.New, all processes
+// with the same Redis and prefix share responses. With any other Locker, only the requests of
+// this process do. Several guards can use one Sharer. The error lists every invalid argument.
+func For(l lock.Locker, opts ...Option) (*Sharer, error) {
+	c, err := newConfig(opts)
+	if stores.IsNil(l) {
+		err = errors.Join(stores.ErrNilLocker, err)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("join: For: %w", err)
+	}
+	return newSharer(l, c), nil
+}
+
+// New is like [For], but panics on invalid options. locks must be the guard's Locker. If locks
+// is nil, only the requests of this process share responses.
 func New(locks *redislock.Locker, opts ...Option) *Sharer {
 	c, err := newConfig(opts)
 	if err != nil {
 		panic(fmt.Errorf("join: New: %w", err))
 	}
+	return newSharer(locks, c)
+}
+
+func newSharer(l lock.Locker, c config) *Sharer {
 	s := &Sharer{config: c, runs: make(map[string]*run), mirrors: make(map[string][]*mirror)}
-	if locks == nil {
-		return s
-	}
-	if s.others = locks.Runs(); s.others != nil {
+	if linked, ok := l.(interface{ Runs() runs.Link }); ok && !stores.IsNil(l) && linked.Runs() != nil {
+		s.others = linked.Runs()
 		s.others.AddReceiver(s)
 	}
 	return s

@@ -35,6 +35,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/internal/turn"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -42,9 +43,12 @@ import (
 // A Locker excludes the goroutines of one process from each other. Make one
 // with [New]; all methods may be called concurrently.
 type Locker struct {
+	storeProvider
 	turns  turn.Queue[string, *lease]
 	fences fences
 }
+
+type storeProvider = stores.Provider
 
 var _ lock.Locker = (*Locker)(nil)
 

@@ -1,5 +1,5 @@
 // Package pglock is a [lock.Locker] on PostgreSQL. Call [Migrate] to create its tables,
-// and then [New]. [NewStore] keeps the records of package replay in the same database.
+// and then [New]. replay.For keeps the records of responses in the same database.
 //
 // A lease is a row that expires by the database's clock, and the row's version is the
 // fence. No connection or transaction stays open for a lease, so the Locker also works
@@ -19,6 +19,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/reqlock/reqlock/internal/lockcore"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -28,11 +29,14 @@ const lockConns = 3
 // A Locker holds leases as rows in PostgreSQL. Create one per process. Its methods are
 // safe for concurrent use.
 type Locker struct {
+	storeProvider
 	core    *lockcore.Locker
 	backend *backend
 	workers *workers
 	db      *database
 }
+
+type storeProvider = stores.Provider
 
 var _ lock.Locker = (*Locker)(nil)
 
@@ -56,6 +60,10 @@ func New(pool *pgxpool.Pool, opts ...Option) (*Locker, error) {
 		return nil, err
 	}
 	l := &Locker{db: db, workers: newWorkers()}
+	stores.Provide(&l.storeProvider, stores.PostgreSQL, func() (stores.Set, error) {
+		store, err := NewStore(pool, opts...)
+		return stores.Set{Records: store, Closer: store}, err
+	})
 	l.backend = startBackend(l.workers, db, c)
 	l.core = lockcore.New(l.backend, lockcore.Config{Name: "pglock", Observer: c.observer, Timeout: c.timeout})
 	return l, nil
@@ -78,6 +86,7 @@ func (l *Locker) Interrupt(ctx context.Context, key string) (bool, error) {
 // [lock.ErrUnavailable]. A lease that is still held ends with [lock.ErrLost], and its key
 // expires with its TTL. Close can be called repeatedly and always returns nil.
 func (l *Locker) Close() error {
+	stores.Close(&l.storeProvider)
 	l.core.Close()
 	l.workers.stop()
 	l.db.close()

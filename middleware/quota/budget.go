@@ -12,6 +12,7 @@ import (
 	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/reservations"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -21,6 +22,7 @@ import (
 // A Budget enforces the limits of all subjects. Create it with [New] and pass it to
 // [middleware.WithQuota], or call [Budget.Reserve] outside HTTP. It is safe for concurrent use.
 type Budget struct {
+	placement
 	subject           keyfuncs.Func
 	limits            func(*http.Request) []Limit
 	estimate          func(*http.Request, []byte) Estimate // nil for the default
@@ -28,6 +30,8 @@ type Budget struct {
 	store             reservations.Store
 	fallback          *memory // used while the store is unavailable; nil without Redis
 }
+
+type placement = stores.Placement
 
 var _ middleware.Budget = (*Budget)(nil)
 
@@ -44,11 +48,11 @@ const TTL = 10 * time.Second
 //
 // New panics with an error that lists all invalid arguments.
 func New(locks *redislock.Locker, subject keyfuncs.Func, limits func(*http.Request) []Limit, opts ...Option) *Budget {
-	b := &Budget{subject: subject, limits: limits}
+	b := &Budget{placement: stores.Shared, subject: subject, limits: limits}
 	if locks != nil {
 		b.store, b.fallback = locks.Reservations(), newMemory()
 	} else {
-		b.store = newMemory()
+		b.store, b.placement = newMemory(), stores.Local
 	}
 	var errs []error
 	if subject == nil {

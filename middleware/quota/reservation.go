@@ -16,6 +16,7 @@ type Reservation struct {
 	store reservations.Store
 	ask   ask
 	id    string
+	outer *Reservation // reservation of the same request in an outer guard, or nil
 
 	mu      sync.Mutex
 	ended   bool
@@ -51,6 +52,13 @@ func (r *Reservation) Settle(ctx context.Context, tokens int64) error {
 	if tokens < 0 || tokens > maxN {
 		return fmt.Errorf("quota: Settle: %d tokens: must be from 0 to %d", tokens, int64(maxN))
 	}
+	for outer := r.outer; outer != nil; outer = outer.outer {
+		_ = outer.settle(ctx, tokens) // a failure is repeated and reported in the background
+	}
+	return r.settle(ctx, tokens)
+}
+
+func (r *Reservation) settle(ctx context.Context, tokens int64) error {
 	return r.end(tokens, func() error {
 		return r.store.Settle(context.WithoutCancel(ctx), r.ask.subject, r.id, tokens)
 	})
@@ -58,6 +66,13 @@ func (r *Reservation) Settle(ctx context.Context, tokens int64) error {
 
 // Cancel is like Settle, but charges neither tokens nor the request.
 func (r *Reservation) Cancel(ctx context.Context) error {
+	for outer := r.outer; outer != nil; outer = outer.outer {
+		_ = outer.cancel(ctx) // as in Settle
+	}
+	return r.cancel(ctx)
+}
+
+func (r *Reservation) cancel(ctx context.Context) error {
 	return r.end(0, func() error { return r.store.Cancel(context.WithoutCancel(ctx), r.ask.subject, r.id) })
 }
 

@@ -71,6 +71,7 @@ func (s *spending) Reserve(ctx context.Context) (event lock.Reserved, err error)
 // Begin implements [middleware.Spending].
 func (s *spending) Begin(w http.ResponseWriter, r *http.Request) (http.ResponseWriter, *http.Request) {
 	s.begun = true
+	s.reserved.outer, _ = From(r.Context())
 	setHeaders(w.Header(), s.ask.limits, s.stands)
 	r = r.WithContext(context.WithValue(r.Context(), reservationKey{}, s.reserved))
 	if !s.limitsTokens() {
@@ -96,11 +97,15 @@ type reservationKey struct{}
 
 // From returns the reservation of a guarded request. ctx is the handler's context, or gin's
 // Context. The handler can settle the reservation with its own token
-// count, or cancel it if the request used nothing.
+// count, or cancel it if the request used nothing. Both also apply to the Budgets of outer guards.
 func From(ctx context.Context) (*Reservation, bool) {
 	r, ok := ginctx.Value(ctx, reservationKey{}).(*Reservation)
 	return r, ok
 }
+
+// Waive makes Settle cancel the reservation. The guard calls it if an inner guard has responded
+// without running the handler.
+func (s *spending) Waive() { s.begun = false }
 
 // EndResponse writes what the tap has held back, and computes the charge. The guard calls it
 // before it settles on another goroutine. Only the first call has an effect.
@@ -110,7 +115,9 @@ func (s *spending) EndResponse(cause error) {
 		s.ended, s.charge = true, s.prompt // applies if an outer writer panics during End
 		response := s.tap.End()
 		s.charge = s.cost(response, cause)
-		s.reportUncounted(response)
+		if s.begun {
+			s.reportUncounted(response)
+		}
 	}
 }
 
@@ -119,9 +126,9 @@ func (s *spending) Settle(ctx context.Context, cause error) (event lock.Settled)
 	defer func() {
 		var err error
 		if s.begun {
-			err = s.reserved.Settle(ctx, s.charge)
+			err = s.reserved.settle(ctx, s.charge)
 		} else {
-			err = s.reserved.Cancel(ctx)
+			err = s.reserved.cancel(ctx)
 		}
 		if err == ErrEnded {
 			err = nil // the handler has settled it

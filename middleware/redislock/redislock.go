@@ -11,12 +11,12 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/expiry"
-	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/pending"
 	"github.com/reqlock/reqlock/internal/records"
 	"github.com/reqlock/reqlock/internal/redisconn"
 	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/internal/runs"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/mutex"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/quotastore"
@@ -28,7 +28,7 @@ import (
 // A Locker holds leases on keys in Redis. Create one per process with [New] or
 // [NewQuorum]. Its methods can be called concurrently.
 type Locker struct {
-	inRedis
+	storeProvider
 	locks        *mutex.Locker
 	records      records.Store
 	reservations reservations.Store
@@ -41,7 +41,7 @@ type Locker struct {
 	closeOnce sync.Once
 }
 
-type inRedis = outage.RedisLocker
+type storeProvider = stores.Provider
 
 // A recordStore owns the Locker's queue of failed writes, which the quota store shares.
 type recordStore struct {
@@ -97,6 +97,7 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 		expiries:     c.watchExpiries(client),
 		cancel:       cancel,
 	}
+	stores.Provide(&l.storeProvider, stores.Redis, l.storeSet)
 	router.Start()
 	return l, nil
 }
@@ -123,6 +124,7 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 		expiries:     c.watchExpiries(clients[0]),
 		cancel:       cancel,
 	}
+	stores.Provide(&l.storeProvider, stores.Redis, l.storeSet)
 	quorum.Start()
 	return l, nil
 }
@@ -167,6 +169,10 @@ func (l *Locker) Interrupt(ctx context.Context, key string) (bool, error) {
 	return l.locks.Interrupt(ctx, key)
 }
 
+func (l *Locker) storeSet() (stores.Set, error) {
+	return stores.Set{Records: l.records, Reservations: l.reservations, Logs: l.logs}, nil
+}
+
 // Records returns the store that package replay uses.
 func (l *Locker) Records() records.Store { return l.records }
 
@@ -190,6 +196,7 @@ func (l *Locker) Logs() runs.LogStore { return l.logs }
 // respond, Close takes up to five seconds with the default timeout. Further calls do nothing.
 func (l *Locker) Close() (err error) {
 	l.closeOnce.Do(func() {
+		stores.Close(&l.storeProvider)
 		pending.Of(l.records).Close()
 		l.cancel()
 		l.locks.Close()

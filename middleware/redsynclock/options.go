@@ -10,7 +10,10 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-const defaultTimeout = 600 * time.Millisecond
+const (
+	defaultPrefix  = "reqlock:mutex:"
+	defaultTimeout = 600 * time.Millisecond
+)
 
 // An Option configures [New] or [NewQuorum]. If an option is repeated, the last
 // one applies.
@@ -22,12 +25,13 @@ type config struct {
 	timeout  time.Duration
 	observer lock.Observer
 
+	storePrefix  string // empty without WithStorePrefix
 	expiryEvents bool
 }
 
 func newConfig(opts []Option) (config, error) {
 	c := config{
-		prefix:   "reqlock:mutex:",
+		prefix:   defaultPrefix,
 		backoff:  lockcore.Backoff{Min: 10 * time.Millisecond, Max: 200 * time.Millisecond},
 		timeout:  defaultTimeout,
 		observer: lock.LogTo(nil),

@@ -26,20 +26,18 @@ import (
 
 	"github.com/reqlock/reqlock/internal/expiry"
 	"github.com/reqlock/reqlock/internal/lockcore"
-	"github.com/reqlock/reqlock/internal/outage"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // A Locker holds leases as redsync mutexes. Create one per process. Its methods
 // are safe for concurrent use.
 type Locker struct {
-	inRedis
+	storeProvider
 	core     *lockcore.Locker
 	backend  *backend
 	expiries *expiry.Watcher // nil without WithExpiryEvents
 }
-
-type inRedis = outage.RedisLocker
 
 var _ lock.Locker = (*Locker)(nil)
 
@@ -79,7 +77,9 @@ func newLocker(clients []redis.UniversalClient, c config) *Locker {
 		timeout += timeout / 4
 	}
 	core := lockcore.New(b, lockcore.Config{Name: "redsynclock", Observer: c.observer, Timeout: timeout})
-	return &Locker{core: core, backend: b, expiries: c.watchExpiries(clients[0])}
+	l := &Locker{core: core, backend: b, expiries: c.watchExpiries(clients[0])}
+	stores.Provide(&l.storeProvider, stores.Redis, func() (stores.Set, error) { return c.openStores(clients) })
+	return l
 }
 
 // Acquire implements [lock.Locker].
@@ -100,6 +100,7 @@ func (l *Locker) Interrupt(ctx context.Context, key string) (bool, error) {
 // A lease that is still held ends with [lock.ErrLost], and its key expires with
 // its TTL. Close can be called repeatedly and always returns nil.
 func (l *Locker) Close() error {
+	stores.Close(&l.storeProvider)
 	l.core.Close()
 	l.expiries.Close()
 	for _, srv := range l.backend.servers {

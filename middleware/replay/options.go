@@ -20,6 +20,7 @@ type config struct {
 	entries     int
 	bytes       int64
 	repeatable  bool
+	keyRequired bool
 	storable    func(Response) bool
 	complete    func(Response) bool // nil: the rules of Complete, applied while the handler writes
 
@@ -66,6 +67,16 @@ func (c *config) fitMemory() error {
 		return fmt.Errorf("WithMemory: %d bytes: must be more than twice the size of a response (WithMaxResponse, %d)", c.bytes, c.maxResponse.Bytes)
 	}
 	return nil
+}
+
+// WithRequiredKey rejects a request without an Idempotency-Key as middleware.BadIdempotencyKey,
+// with the status 400. GET and HEAD requests need none. By default, such a request runs, and so
+// does each of its retries.
+func WithRequiredKey() Option {
+	return func(c *config) error {
+		c.keyRequired = true
+		return nil
+	}
 }
 
 // WithUnkeyed also records requests without an Idempotency-Key, and replays them for as
@@ -151,7 +162,8 @@ func WithRepeatable() Option {
 // WithTransactions declares that each handler makes all its changes in one database
 // transaction, and calls [Save] in that transaction. A missing response then proves that
 // nothing was committed, so a retry runs the handler instead of getting
-// middleware.OutcomeUnknown or middleware.CutShort. The option requires [NewWithStore].
+// middleware.OutcomeUnknown or middleware.CutShort. The option requires [For] with a pglock
+// Locker, or [NewWithStore].
 //
 // If a handler does not call Save, for example because its input is invalid, its response
 // is recorded as with [WithRepeatable].

@@ -14,16 +14,18 @@ import (
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/pending"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
-// A Recorder stores responses for [middleware.WithReplay]. Create it with [New] or
+// A Recorder stores responses for [middleware.WithReplay]. Create it with [For] or
 // [NewWithStore]. It is safe for concurrent use.
 type Recorder struct {
 	config
+	placement
 	store   records.Store
 	pending *pending.Queue
 	legacy  bool // whether processes of the first release can share the store
@@ -32,15 +34,41 @@ type Recorder struct {
 	sending sending
 }
 
+type placement = stores.Placement
+
 var _ middleware.Recorder = (*Recorder)(nil)
 
-// New returns a Recorder that stores responses in the Redis of locks. All processes
-// with the same Redis and prefix share the records. The guard can use locks or another
-// Locker. If locks is nil, records stay in this process; see [WithMemory].
+// For returns a Recorder in the store of l: Redis for redislock and redsynclock, PostgreSQL for
+// pglock, and this process's memory for memlock. zklock cannot store records; pass an additional
+// Locker for it. The error lists every invalid argument.
 //
-// keep is the lifetime of a record with an Idempotency-Key, at least one second.
-// Guards can share a Recorder unless one URL leads to different handlers. New panics
-// with an error that lists every invalid argument.
+// keep is the lifetime of a record with an Idempotency-Key, at least one second. Guards can
+// share a Recorder unless one URL leads to different handlers. All Recorders of one memlock
+// share a store, whose size the first call sets with [WithMemory].
+func For(l lock.Locker, keep time.Duration, opts ...Option) (*Recorder, error) {
+	c, optionErr := newConfig(keep, opts)
+	set, err := stores.Open(l)
+	kind := stores.KindOf(l)
+	switch {
+	case err != nil:
+	case c.transactional && kind != stores.PostgreSQL:
+		err = stores.Missing(l, "WithTransactions", "pglock.New")
+	case kind == stores.Memory:
+		err = c.fitMemory()
+	case set.Records == nil:
+		err = stores.Missing(l, "records", "redislock, redsynclock, pglock or memlock")
+	}
+	if err := errors.Join(optionErr, err); err != nil {
+		return nil, fmt.Errorf("replay: For: %w", err)
+	}
+	if kind == stores.Memory {
+		set.Records = stores.InMemory(l, newMemory(c.entries, c.bytes))
+	}
+	return newRecorder(c, set.Records, kind), nil
+}
+
+// New is like [For], but panics if an argument is invalid. If locks is nil, records stay in
+// this process; see [WithMemory].
 func New(locks *redislock.Locker, keep time.Duration, opts ...Option) *Recorder {
 	c, err := newConfig(keep, opts)
 	if locks == nil {
@@ -53,9 +81,9 @@ func New(locks *redislock.Locker, keep time.Duration, opts ...Option) *Recorder 
 		panic(fmt.Errorf("replay: New: %w", err))
 	}
 	if locks == nil {
-		return &Recorder{config: c, store: newMemory(c.entries, c.bytes), pending: new(pending.Queue)}
+		return newRecorder(c, newMemory(c.entries, c.bytes), stores.Memory)
 	}
-	return &Recorder{config: c, store: locks.Records(), pending: pending.Of(locks.Records()), legacy: true}
+	return newRecorder(c, locks.Records(), stores.Redis)
 }
 
 // NewWithStore is like [New], but keeps the records in store. All processes that share
@@ -68,8 +96,23 @@ func NewWithStore(store records.Store, keep time.Duration, opts ...Option) *Reco
 	if err != nil {
 		panic(fmt.Errorf("replay: NewWithStore: %w", err))
 	}
-	return &Recorder{config: c, store: store, pending: pending.Of(store), canSave: true}
+	return newRecorder(c, store, stores.Unknown)
 }
+
+func newRecorder(c config, store records.Store, kind stores.Kind) *Recorder {
+	rec := &Recorder{config: c, placement: stores.Shared, store: store, pending: pending.Of(store)}
+	switch kind {
+	case stores.Memory:
+		rec.placement = stores.Local
+	case stores.Redis:
+		rec.legacy = true
+	default:
+		rec.canSave = true
+	}
+	return rec
+}
+
+var errKeyMissing = errors.New("the Idempotency-Key header is missing: send a unique value, and the same value with every retry")
 
 // Plan implements [middleware.Recorder].
 func (rec *Recorder) Plan(r *http.Request) (middleware.Plan, error) {
@@ -77,6 +120,8 @@ func (rec *Recorder) Plan(r *http.Request) (middleware.Plan, error) {
 	switch {
 	case err != nil:
 		return middleware.Plan{}, err
+	case key == "" && rec.keyRequired && r.Method != http.MethodGet && r.Method != http.MethodHead:
+		return middleware.Plan{}, errKeyMissing
 	case key == "":
 		return middleware.Plan{Records: rec.unkeyed > 0}, nil
 	default:

@@ -17,7 +17,7 @@ import (
 const rollbackTimeout = time.Second
 
 var (
-	errNotGuarded = errors.New("the context is not from a guard with WithReplay(replay.NewWithStore(...))")
+	errNotGuarded = errors.New("the context is not from a guard whose Recorder is replay.For with pglock, or replay.NewWithStore")
 	errNoClaim    = fmt.Errorf("%w: the Idempotency-Key was not claimed, because the request runs under WithFallback or lock.Open", lock.ErrUnavailable)
 )
 
@@ -26,7 +26,8 @@ var (
 // last step before the commit. After the commit, call [Response.Send].
 //
 // ctx must descend from the context of the guarded request, and the Recorder must come
-// from [NewWithStore]. The record includes the headers that the handler has already
+// from [For] with a pglock Locker, or from [NewWithStore].
+// The record includes the headers that the handler has already
 // set, so Save must not run concurrently with a use of the ResponseWriter. [WithStorable]
 // and [WithComplete] do not apply. If the request has no Idempotency-Key, Save only
 // checks the lock.

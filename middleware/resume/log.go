@@ -8,18 +8,44 @@ import (
 
 	"github.com/reqlock/reqlock/internal/fingerprint"
 	"github.com/reqlock/reqlock/internal/runs"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
-// A Log stores event streams for [middleware.WithResume]. Create it with [New]. It is safe for
+// A Log stores event streams for [middleware.WithResume]. Create it with [For]. It is safe for
 // concurrent use, and guards can share it.
 type Log struct {
 	config
+	placement
 	store runs.LogStore
 }
 
+type placement = stores.Placement
+
 var _ middleware.Resumer = (*Log)(nil)
+
+// For returns a Log in the store of l: Redis for redislock and redsynclock, and this process's
+// memory for memlock. Quorums and other Lockers cannot store streams; pass an additional Redis
+// Locker for them. The error lists every invalid argument.
+//
+// All Logs of one memlock share a store, whose size the first call sets with [WithMemory].
+func For(l lock.Locker, opts ...Option) (*Log, error) {
+	c, optionErr := newConfig(opts)
+	set, err := stores.Open(l)
+	inMemory := stores.KindOf(l) == stores.Memory
+	if err == nil && set.Logs == nil && !inMemory {
+		err = stores.Missing(l, "streams", "redislock.New, redsynclock.New or memlock.New")
+	}
+	if err := errors.Join(optionErr, err); err != nil {
+		return nil, fmt.Errorf("resume: For: %w", err)
+	}
+	if inMemory {
+		return &Log{config: c, placement: stores.Local, store: stores.InMemory(l, newMemory(c.memory))}, nil
+	}
+	return &Log{config: c, placement: stores.Shared, store: set.Logs}, nil
+}
 
 // New returns a Log in the Redis of locks. All processes with the same Redis and prefix share
 // the streams. The guard can use locks or another Locker. If locks is nil, the streams stay in
@@ -28,9 +54,9 @@ var _ middleware.Resumer = (*Log)(nil)
 // New panics with an error that lists every invalid argument. A quorum is not supported.
 func New(locks *redislock.Locker, opts ...Option) *Log {
 	c, err := newConfig(opts)
-	l := &Log{config: c}
+	l := &Log{config: c, placement: stores.Shared}
 	if locks == nil {
-		l.store = newMemory(c.memory)
+		l.store, l.placement = newMemory(c.memory), stores.Local
 	} else if l.store = locks.Logs(); l.store == nil {
 		err = errors.Join(err, errors.New("a quorum cannot store streams: pass a Locker from redislock.New, for example on one of its servers"))
 	}

@@ -21,16 +21,20 @@ import (
 	"sync"
 
 	"github.com/reqlock/reqlock/internal/lockcore"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // A Locker holds leases in one ZooKeeper session. Create one per process. Its
 // methods are safe for concurrent use.
 type Locker struct {
+	storeProvider
 	core      *lockcore.Locker
 	backend   *backend
 	closeOnce sync.Once
 }
+
+type storeProvider = stores.Provider
 
 var _ lock.Locker = (*Locker)(nil)
 
@@ -44,7 +48,9 @@ func New(servers []string, opts ...Option) (*Locker, error) {
 		return nil, err
 	}
 	b := newBackend(c)
-	return &Locker{core: lockcore.New(b, lockcore.Config{Name: "zklock", Observer: c.observer, Timeout: c.timeout}), backend: b}, nil
+	l := &Locker{core: lockcore.New(b, lockcore.Config{Name: "zklock", Observer: c.observer, Timeout: c.timeout}), backend: b}
+	stores.Provide(&l.storeProvider, stores.ZooKeeper, nil)
+	return l, nil
 }
 
 // Acquire implements [lock.Locker]. It returns a [lock.BusyError] only if a

@@ -1,9 +1,9 @@
 package runlink
 
 import (
-	"fmt"
 	"context"
 	"embed"
+	"fmt"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/runs"
