@@ -1,0 +1,72 @@
+// Package preset builds complete guards for common jobs. Each preset takes its stores from the
+// Locker, so the same code runs on Redis in production and on memlock in tests:
+//
+//	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: session})
+//
+// Pass the Guard to httplock.Wrap or ginlock.Wrap. Further options add a quota or metrics, or
+// replace an option of the preset. The error of a preset lists all problems of its arguments.
+package preset
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/stores"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// outageWait covers a stall of three seconds and the reconnection after it.
+const outageWait = 5 * time.Second
+
+// A builder collects the options of a preset and the problems of its arguments.
+type builder struct {
+	name string
+	opts []middleware.Option
+	errs []error
+}
+
+// required returns f. If f is nil, required records that, and returns a placeholder so that the
+// other arguments can still be checked.
+func (b *builder) required(field string, f keyfuncs.Func) keyfuncs.Func {
+	if f == nil {
+		b.errs = append(b.errs, fmt.Errorf("%sConfig.%s is nil", b.name, field))
+		return keyfuncs.Const(field)
+	}
+	return f
+}
+
+// store returns the Locker that supplies the stores. other is the Store field of the config.
+func (b *builder) store(l, other lock.Locker) lock.Locker {
+	if other == nil {
+		return l
+	}
+	if stores.KindOf(other) == stores.Memory && stores.KindOf(l) != stores.Memory && stores.KindOf(l) != stores.Unknown {
+		b.errs = append(b.errs, fmt.Errorf("%sConfig.Store is a memlock, which other pods cannot read: use a shared Locker", b.name))
+	}
+	return other
+}
+
+// add adds the option of a feature, unless the feature's constructor has failed with err.
+func (b *builder) add(opt middleware.Option, err error) {
+	switch {
+	case err == nil:
+		b.opts = append(b.opts, opt)
+	case errors.Is(err, stores.ErrMissing):
+		b.errs = append(b.errs, fmt.Errorf("%w, in %sConfig.Store", err, b.name))
+	default:
+		b.errs = append(b.errs, err)
+	}
+}
+
+// build creates the guard. The application's options come last, so they take precedence.
+func (b *builder) build(l lock.Locker, key keyfuncs.Func, opts []middleware.Option) (*middleware.Guard, error) {
+	b.opts = append(b.opts, middleware.WithOutageWait(outageWait))
+	g, err := middleware.NewGuard(l, key, append(b.opts, opts...)...)
+	if err := errors.Join(append(b.errs, err)...); err != nil {
+		return nil, fmt.Errorf("preset: %s: %w", b.name, err)
+	}
+	return g, nil
+}
