@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"net/http"
+	"net/http/httptest"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -42,8 +43,11 @@ func benchmarkOverload(b *testing.B, roundTrip time.Duration) {
 	handler := guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { receipt.Send(w) }))
 
 	var completed atomic.Int64
+	template := httptest.NewRequest(http.MethodPost, "/pay", nil) // parsed once, because the clients share the pod's CPU
 	pay := func() {
-		if postTo(handler, rand.Text()).Code == http.StatusCreated {
+		w, r := httptest.NewRecorder(), *template
+		r.Header = http.Header{"Idempotency-Key": {rand.Text()}}
+		if handler.ServeHTTP(w, &r); w.Code == http.StatusCreated {
 			completed.Add(1)
 		}
 	}
