@@ -13,10 +13,22 @@ import (
 // including renewals and releases.
 const maxInFlight = 128
 
+// maxCongestedWaiters limits the callers that wait for a slot under lasting overload.
+// A longer queue completes no more calls, and its goroutines cost memory and CPU time.
+const maxCongestedWaiters = 8 * maxInFlight
+
+var errTooManyCalls = errors.New("too many calls are in flight")
+
 // A limiter is a semaphore that rejects its waiters during an outage.
 type limiter struct {
 	slots   chan struct{}
 	failing atomic.Bool // whether the latest call met an outage
+
+	// The limiter is congested from a wait longer than slowWait until a slot is free.
+	// A burst that arrives before then is not limited.
+	slowWait  time.Duration
+	congested atomic.Bool
+	waiters   atomic.Int64
 
 	mu     sync.Mutex
 	excess int // the number of calls in flight beyond the slots
@@ -27,15 +39,24 @@ type limiter struct {
 func (lim *limiter) enter(ctx context.Context, timeout time.Duration) error {
 	select {
 	case lim.slots <- struct{}{}:
+		lim.congested.Store(false)
 		return nil
 	default:
 	}
+	defer lim.waiters.Add(-1)
+	if lim.waiters.Add(1) > maxCongestedWaiters && lim.congested.Load() {
+		return errTooManyCalls
+	}
+	start := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	select {
 	case lim.slots <- struct{}{}:
 	case <-ctx.Done():
-		return errors.New("too many calls are in flight")
+		return errTooManyCalls
+	}
+	if time.Since(start) > lim.slowWait {
+		lim.congested.Store(true)
 	}
 	if lim.failing.Load() {
 		lim.free()

@@ -65,6 +65,7 @@ func New(backend Backend, config Config) *Locker {
 	l := &Locker{config: config, created: time.Now(), backend: backend, leases: make(map[*lease]struct{}), abandoned: make(map[string][]Claim)}
 	l.sessions, _ = backend.(SessionBackend)
 	l.lifetime, l.stop = context.WithCancel(context.Background())
+	l.limiter.slowWait = config.Timeout / 2
 	l.limiter.slots = make(chan struct{}, maxInFlight)
 	l.breakerPoller = make(chan struct{}, 1)
 	l.queue.Quit = func(*caller) <-chan struct{} { return l.lifetime.Done() }
