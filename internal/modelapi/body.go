@@ -13,7 +13,6 @@ type jsonBody struct {
 	decoder decoder
 	element jsonscan.Value // current value, relative to its array element
 	isArray bool
-	isLines bool // the Content-Type declares a stream
 	foreign bool // the body belongs to no model API
 }
 
@@ -51,7 +50,7 @@ func (b *jsonBody) end() Result {
 	d := &b.decoder
 	err := b.scanner.End()
 	switch {
-	case b.foreign, !d.known && !b.isLines, b.isArray && d.api == UnknownAPI:
+	case b.foreign, !d.known && d.isDocument, b.isArray && d.api == UnknownAPI:
 		return Result{Complete: true}
 	case !d.known:
 		return d.result(true, false)

@@ -70,9 +70,10 @@ func (e *envelope) unknownOutput() content {
 // A decoder offers events to every API's reader until one reader recognises its API.
 type decoder struct {
 	progress
-	meter    meter
-	envelope envelope
-	events   int64
+	meter      meter
+	envelope   envelope
+	events     int64
+	isDocument bool // the Content-Type declares neither events nor JSON lines
 
 	// These fields matter only while the API is unknown.
 	unknown     generated
@@ -113,9 +114,17 @@ func (d *decoder) Visit(scanned *jsonscan.Value) {
 		d.active.collect(v)
 		return
 	}
-	d.envelope.collectUnknown(v)
-	for _, reader := range d.readers() {
-		reader.collect(v)
+	// Every value of an application's own JSON takes this path, so the calls are direct.
+	d.responses.collect(v)
+	d.anthropic.collect(v)
+	d.gemini.collect(v)
+	d.chat.collect(v)
+	if v.Depth == 1 {
+		d.ollama.collect(v)
+	}
+	if !d.isDocument {
+		d.vercel.collect(v)
+		d.envelope.collectUnknown(v)
 	}
 }
 

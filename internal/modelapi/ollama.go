@@ -4,6 +4,18 @@ import "github.com/reqlock/reqlock/internal/jsonscan"
 
 // This file reads Ollama's /api/chat, /api/generate and /api/embed.
 
+// collectOllama reads the members that Chat Completions does not share.
+func (q *requestReader) collectOllama(v value) {
+	switch string(v.Path) {
+	case ".options.num_predict":
+		if n, _ := v.count(); n > 0 { // Other values set no limit.
+			q.readMaxOutput(v)
+		}
+	case ".images.#", ".messages.#.images.#":
+		q.prompt.tokens += MediaTokens
+	}
+}
+
 // An ollamaEvent is a line of a stream or a whole body. Both have the same shape.
 type ollamaEvent struct {
 	hasModel  bool

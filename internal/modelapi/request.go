@@ -81,6 +81,7 @@ func (q *requestReader) Visit(scanned *jsonscan.Value) {
 	q.collectResponses(v)
 	q.collectAnthropic(v)
 	q.collectGemini(v)
+	q.collectOllama(v)
 }
 
 func (q *requestReader) readMaxOutput(v value) {

@@ -31,6 +31,7 @@ func TestReadRequest(t *testing.T) {
 		{"no content", `{"messages":[{"role":"assistant","content":null}]}`, R{Prompt: 1}},
 		{"parts", `{"messages":[{"content":[{"type":"text","text":"1234"},{"type":"text","text":"5678"}]}]}`, R{Prompt: 2}},
 		{"image", `{"messages":[{"content":[{"type":"text","text":"1234"},{"type":"image_url","image_url":{"url":"data:image/png;base64,AAAAAAAAAAAAAAAAA"}}]}]}`, R{Prompt: 1 + image}},
+		{"ollama", `{"messages":[{"content":"1234","images":["AAAA"]}],"options":{"num_predict":7}}`, R{Prompt: 1 + image, Completion: 7, Limited: true}},
 		{"no image", `{"messages":[{"content":[{"type":"text","text":"1234","image_url":null}]}]}`, R{Prompt: 1}},
 		{"sound and file", `{"messages":[{"content":[{"type":"input_audio","input_audio":{"data":"AAAA"}},{"type":"file","file":{"file_id":"f"}}]}]}`, R{Prompt: 2 * image}},
 		{"deep text", `{"messages":` + strings.Repeat(`[{"content":`, 6) + `"\u0041"` + strings.Repeat(`}]`, 6) + `}`, R{Prompt: 1}},

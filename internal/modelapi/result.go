@@ -88,7 +88,7 @@ func newBodyReader(f Format) bodyReader {
 		}
 		return s
 	default:
-		return &jsonBody{isLines: f.Framing == JSONLines}
+		return &jsonBody{decoder: decoder{isDocument: f.Framing != JSONLines}}
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
 )
@@ -201,11 +202,12 @@ func TestPodsWhoseRedisRestarts(t *testing.T) {
 	all[1].works()
 }
 
-// Where entries of a stream are missing, followers see that there is no more, and why.
+// If entries of a stream are missing, followers get an error event and an aborted response.
+// The error event must also pass through an outer compressor.
 func TestPodsMissEntries(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
-	all := servePods(t, setup{}, server.Addr(), server.Addr())
+	all := servePods(t, setup{outside: sitetest.Gzip}, server.Addr(), server.Addr())
 	_, c := all[0].lead(all[0].get("leader"))
 	follower := all[1].send(all[1].get("follower"))
 	shown(t, server, 1)
