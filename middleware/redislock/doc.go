@@ -30,7 +30,7 @@
 //	redis-cli ACL SETUSER reqlock on '>secret' '~reqlock:*' resetchannels '&reqlock:inbox:*' \
 //	  +ping +eval +evalsha +time +exists +get +set +del +pexpire +pttl \
 //	  +hget +hset +hdel +zadd +zcard +zrank +zrem +zscore +zpopmin +zremrangebyscore \
-//	  +zrange +xadd +xread +getrange +hmget +zcount \
+//	  +zrange +xadd +xread +getrange +hmget +mget +zcount \
 //	  +subscribe +publish '+pubsub|numsub' +info
 //
 // Add +scan for [Locker.Inspect].

@@ -28,11 +28,19 @@ const patience = 10 * time.Second
 
 func TestConformance(t *testing.T) {
 	t.Parallel()
+	conformance(t, 0)
+}
+
+// conformance tests a Locker with opts against a peer without them. A poolSize of 0
+// selects the default.
+func conformance(t *testing.T, poolSize int, opts ...redislock.Option) {
 	guardtest.Conformance(t, func(t *testing.T) locktest.Fixture {
 		server := redistest.Start(t)
 		proxy := redistest.NewProxy(t, server.Addr())
+		client := redis.NewClient(&redis.Options{Addr: proxy.Addr(), PoolSize: poolSize})
+		t.Cleanup(func() { _ = client.Close() })
 		return locktest.Fixture{
-			Locker: open(t, dial(t, proxy.Addr()), conformanceTimeout(t)),
+			Locker: open(t, client, append(slices.Clip(opts), conformanceTimeout(t))...),
 			Peer:   open(t, server.Client()),
 			Lose: func(key string) {
 				require.NoError(t, server.Client().Del(t.Context(), lockKey(key)).Err())

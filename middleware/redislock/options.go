@@ -27,6 +27,7 @@ type config struct {
 	grace   *time.Duration // nil means the longest TTL
 
 	expiryEvents bool
+	singleShard  bool
 }
 
 func newConfig(opts []Option) (config, error) {
@@ -46,12 +47,13 @@ func (c config) newEnv() (*node.Env, context.CancelFunc) {
 	lifetime, cancel := context.WithCancel(context.Background())
 	timeouts := wire.NewTimeouts(c.timeout)
 	return &node.Env{
-		Lifetime: lifetime,
-		Prefix:   c.prefix,
-		Observe:  func(ctx context.Context, e lock.Event) { lockcore.Notify(ctx, c.observe, e) },
-		Timeouts: timeouts,
-		Grace:    c.grace,
-		Inboxes:  inbox.Hub{Prefix: c.prefix + "inbox:", Timeouts: timeouts},
+		Lifetime:    lifetime,
+		Prefix:      c.prefix,
+		Observe:     func(ctx context.Context, e lock.Event) { lockcore.Notify(ctx, c.observe, e) },
+		Timeouts:    timeouts,
+		SingleShard: c.singleShard,
+		Grace:       c.grace,
+		Inboxes:     inbox.Hub{Prefix: c.prefix + "inbox:", Timeouts: timeouts},
 	}, cancel
 }
 
@@ -88,6 +90,21 @@ func WithTimeout(d time.Duration) Option {
 			return fmt.Errorf("redislock: WithTimeout: %v: must be 1ms to 1h", d)
 		}
 		c.timeout = d
+		return nil
+	}
+}
+
+// WithSingleShard declares that the address leads to one Redis server, and not to a proxy
+// that spreads keys over several. Under load, the Locker then acquires or releases many free
+// keys with one script, which saves work in Redis. A key that turns out to be contended costs
+// its batch a second round trip. Processes with and without the option can share locks.
+//
+// Never use the option behind a sharding proxy such as Envoy or twemproxy. The Locker cannot
+// detect such a proxy, and a key could then have two holders. The option works with Sentinel.
+// It is an error with a Cluster client and in [NewQuorum].
+func WithSingleShard() Option {
+	return func(c *config) error {
+		c.singleShard = true
 		return nil
 	}
 }

@@ -76,6 +76,8 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 		return nil, errors.Join(err, fmt.Errorf("redislock: client of type %T: must be a *redis.Client or a *redis.ClusterClient", client))
 	case single == nil && cluster == nil:
 		return nil, errors.Join(err, errors.New("redislock: client is nil"))
+	case isCluster && c.singleShard:
+		return nil, errors.Join(err, errors.New("redislock: WithSingleShard: a Cluster has several shards"))
 	case err != nil:
 		return nil, err
 	}
@@ -109,6 +111,9 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 // Each client must be a *redis.Client for a different server, and is used as in [New].
 func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error) {
 	c, optionErr := newConfig(opts)
+	if c.singleShard {
+		optionErr = errors.Join(optionErr, errors.New("redislock: WithSingleShard: not supported on a quorum"))
+	}
 	masters, clientErr := quorumMasters(clients)
 	if err := errors.Join(optionErr, clientErr); err != nil {
 		return nil, err

@@ -200,3 +200,9 @@ func TestClusterNewClient(t *testing.T) {
 	require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
 	require.GreaterOrEqual(t, seen.commands.Load()-before, int64(2))
 }
+
+// With one connection for each kind of call, concurrent calls always form batches.
+func TestSingleShardConformance(t *testing.T) {
+	t.Parallel()
+	conformance(t, 1, redislock.WithSingleShard())
+}

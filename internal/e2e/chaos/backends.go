@@ -18,13 +18,14 @@ type backend struct {
 }
 
 var backends = map[string]func(testing.TB) backend{
-	"redis":     startRedis,
-	"sentinel":  startSentinel,
-	"cluster":   startCluster,
-	"quorum":    startQuorum,
-	"redsync":   startRedsync,
-	"postgres":  startPostgres,
-	"zookeeper": startZooKeeper,
+	"redis":       startRedis,
+	"singleshard": startRedis,
+	"sentinel":    startSentinel,
+	"cluster":     startCluster,
+	"quorum":      startQuorum,
+	"redsync":     startRedsync,
+	"postgres":    startPostgres,
+	"zookeeper":   startZooKeeper,
 }
 
 func await(t testing.TB, what string, done func() bool) {

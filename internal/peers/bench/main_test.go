@@ -93,7 +93,7 @@ func TestRefused(t *testing.T) {
 	closed.Kill()
 	for _, c := range []struct{ args, says string }{
 		{"-scenario a,x", `there is no "x", there are a,b,c,d,e,f,g`},
-		{"-only bsm", `there is no "bsm", there are reqlock,redsynclock,redsync,bsm/redislock,rueidislock`},
+		{"-only bsm", `there is no "bsm", there are reqlock,singleshard,redsynclock,redsync,bsm/redislock,rueidislock`},
 		{"-runs 0", "-runs must be at least 1"},
 		{"-redis " + closed.Addr(), "bench: ask redis-server at " + closed.Addr()},
 	} {

@@ -25,13 +25,15 @@ type peer struct {
 
 // The names of this project's Lockers, which are compared with the other peers.
 const (
-	ours       = "reqlock" // redislock
-	ourRedsync = "redsynclock"
+	ours           = "reqlock"     // redislock
+	ourSingleShard = "singleshard" // redislock with WithSingleShard
+	ourRedsync     = "redsynclock"
 )
 
 // All of them, in the order of the tables.
 var peers = []peer{
 	{ours, "", true, openReqlock},
+	{ourSingleShard, "", true, openSingleShard},
 	{ourRedsync, "", true, openRedsynclock},
 	{"redsync", "github.com/go-redsync/redsync/v4", false, openRedsync},
 	{"bsm/redislock", "github.com/bsm/redislock", false, openBSM},

@@ -19,6 +19,11 @@ func openReqlock(s setup) (locker, error) {
 	return reqlock{locks, s.ttl}, err
 }
 
+func openSingleShard(s setup) (locker, error) {
+	locks, err := redislock.New(s.client(), redislock.WithSingleShard())
+	return reqlock{locks, s.ttl}, err
+}
+
 func openRedsynclock(s setup) (locker, error) {
 	locks, err := redsynclock.New(s.client())
 	return reqlock{locks, s.ttl}, err

@@ -22,7 +22,7 @@ func TestBench(t *testing.T) {
 	require.Zero(t, wait(t, p))
 	assert.NotContains(t, p.Output(), "ERROR")
 	assert.Regexp(t, `reqlock, redsynclock, redsync v\S+, bsm/redislock v\S+, rueidislock v\S+, on go-redis v\S+; \d+ cores, go\S+ \S+, Redis \d\S+; quick: .+\n`, p.Output())
-	all := []string{"reqlock", "redsynclock", "redsync", "bsm/redislock", "rueidislock"}
+	all := []string{"reqlock", "singleshard", "redsynclock", "redsync", "bsm/redislock", "rueidislock"}
 	limited := append(slices.Clone(all), "sync.Mutex")
 	for _, c := range []struct {
 		scenario string
@@ -33,7 +33,7 @@ func TestBench(t *testing.T) {
 		{"b", 10, limited},
 		{"c", 10, limited},
 		{"d", 6, all},
-		{"e", 8, []string{"reqlock", "redsynclock", "rueidislock"}},
+		{"e", 8, []string{"reqlock", "singleshard", "redsynclock", "rueidislock"}},
 		{"f", 6, all},
 		{"g", 5, all},
 	} {

@@ -45,7 +45,7 @@ func tabulate(s scenario, rows []row) [][]string {
 			switch r.peer.name {
 			case limit.name:
 				limited = figures[j]
-			case unguarded, allFeatures, ours, ourRedsync:
+			case unguarded, allFeatures, ours, ourSingleShard, ourRedsync:
 			default:
 				others = append(others, figures[j])
 			}

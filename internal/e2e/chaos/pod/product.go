@@ -66,6 +66,8 @@ func connect(config history.PodConfig) *product {
 func connectRedis(config history.PodConfig) (*redislock.Locker, error) {
 	dial := proxies(config.Proxies).dial
 	switch config.Backend {
+	case "singleshard": // the small pool makes concurrent calls form batches
+		return redislock.New(redis.NewClient(&redis.Options{Addr: config.Redis[0], Dialer: dial, PoolSize: 2}), redislock.WithSingleShard())
 	case "sentinel":
 		return redislock.New(redis.NewFailoverClient(&redis.FailoverOptions{
 			MasterName: config.Master, SentinelAddrs: config.Redis,

@@ -65,9 +65,12 @@ func (b *queueBackend) acquireCommand(ls *lease, srv *node.Server) wire.Command 
 	} else {
 		ls.listenOn(srv.Inbox)
 	}
-	k := &ls.keys
+	k, grace := &ls.keys, srv.GraceLeft()
 	cmd := b.acquireScript.Command(&k.lock, &k.fence, &k.tombstones, &k.queue, &k.entries, &k.interrupt,
-		&ls.token, ls.ttlMillis(), &ls.mode, &ls.channel, ls.entryLifeMillis(), ls.maxQueue, ls.waitedMicros(), wire.Millis(srv.GraceLeft()))
+		&ls.token, ls.ttlMillis(), &ls.mode, &ls.channel, ls.entryLifeMillis(), ls.maxQueue, ls.waitedMicros(), wire.Millis(grace))
+	if grace == 0 && !ls.enqueued {
+		cmd.FastPath = acquireFastPath
+	}
 	if it := ls.intent; it != nil {
 		work := it.work
 		if ls.enqueued || it.anyRun { // work is compared only until the call has a queue position
@@ -135,9 +138,12 @@ func (b *queueBackend) releaseCommand(ls *lease, srv *node.Server) wire.Command 
 	if ls.successor == nil {
 		ls.successor = ls.claimSuccessor(srv.Inbox)
 	}
-	cmd := ls.keys.leaveCommand(b.leaveScript, &ls.token, ls.tombstoneIfNeeded())
+	tombstone := ls.tombstoneIfNeeded()
+	cmd := ls.keys.leaveCommand(b.leaveScript, &ls.token, tombstone)
 	if next := ls.successor; next != nil && next.handoffState.Load() != handoffLeft {
 		cmd.Args = append(cmd.Args, &next.token, next.ttlMillis(), &next.channel, next.entryLifeMillis(), next.waitedMicros())
+	} else if tombstone == 0 && !ls.enqueued { // a key that had waiters probably has more
+		cmd.FastPath = leaveFastPath
 	}
 	return cmd
 }

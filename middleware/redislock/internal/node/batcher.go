@@ -27,9 +27,7 @@ const (
 // the limit, a batch waits neither for a timer nor for the reply to an earlier batch. A
 // silent connection therefore delays its whole batch, but no other.
 //
-// Each call stays a separate command. One script for a whole batch would halve the server's
-// work, but a sharding proxy such as Envoy looks like a single server and routes a script
-// by its first key. The other keys would be locked on the wrong shard.
+// Each call stays a separate command, except in runCombined.
 //
 // A call that leaves the queue has certainly not been sent. Neither the pool nor the
 // AutoPipeline of go-redis gives that guarantee.

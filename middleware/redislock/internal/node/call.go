@@ -118,10 +118,6 @@ func (srv *Server) SendNow(ctx context.Context, timeout time.Duration, calls []*
 }
 
 // exec makes one attempt at each of the calls, of which there must be at least one.
-//
-// If the server lacks a script, the first command carries the source, and the later
-// commands find the script in the cache. The cache can be flushed at any moment, so
-// exec loops. Each pass completes at least its first command.
 func (srv *Server) exec(client redisconn.Sender, timeout time.Duration, calls []*Call) {
 	ctx := srv.deadlines.after(timeout)
 	for _, c := range calls {
@@ -129,6 +125,20 @@ func (srv *Server) exec(client redisconn.Sender, timeout time.Duration, calls []
 		c.FirstSent = cmp.Or(c.FirstSent, c.Sent)
 		c.command = c.Build(c)
 	}
+	if srv.env.SingleShard && len(calls) > 1 {
+		calls = srv.runCombined(ctx, client, calls)
+	}
+	if len(calls) > 0 {
+		srv.run(ctx, client, calls)
+	}
+}
+
+// run sends the commands that the calls have built.
+//
+// If the server lacks a script, the first command carries the source, and the later
+// commands find the script in the cache. The cache can be flushed at any moment, so
+// run loops. Each pass completes at least its first command.
+func (srv *Server) run(ctx context.Context, client redisconn.Sender, calls []*Call) {
 	for _, cached := srv.scripts.Load(calls[0].command.Script); len(calls) > 0; cached = false {
 		first := calls[0]
 		if !cached {

@@ -21,6 +21,9 @@ type Env struct {
 	Timeouts wire.Timeouts
 	Inboxes  inbox.Hub
 
+	// SingleShard allows one script to use the keys of several locks.
+	SingleShard bool
+
 	// OnDataLoss is called when srv may have lost locks. A nil srv means any server.
 	OnDataLoss func(srv *Server)
 

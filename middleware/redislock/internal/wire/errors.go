@@ -129,6 +129,9 @@ func IsTimeout(err error) bool {
 // IsRedirect reports whether a key has moved, or is moving, to another Cluster node.
 func IsRedirect(err error) bool { return hasCode(err, "MOVED", "ASK", "TRYAGAIN") }
 
+// IsCrossSlot reports whether the keys of a command lie in different hash slots.
+func IsCrossSlot(err error) bool { return hasCode(err, "CROSSSLOT") }
+
 // IsNoScript reports whether a script is missing from the server's cache.
 func IsNoScript(err error) bool { return hasCode(err, "NOSCRIPT") }
 

@@ -41,12 +41,14 @@ func Source(files embed.FS, name string) string {
 type Command struct {
 	Script *Script // nil for a plain command
 	Args   []any   // a *string is sent as its value and saves an allocation
+
+	FastPath *FastPath // optional; can run this command together with others
 }
 
 // Command returns an EVALSHA command for the script.
 func (s *Script) Command(keysAndArgs ...any) Command {
 	args := append(make([]any, 0, 3+len(keysAndArgs)), "evalsha", s.hash, s.numKeys)
-	return Command{s, append(args, keysAndArgs...)}
+	return Command{Script: s, Args: append(args, keysAndArgs...)}
 }
 
 // IncludeSource turns EVALSHA into EVAL. It leaves a plain command unchanged.
