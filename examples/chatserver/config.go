@@ -21,6 +21,7 @@ type config struct {
 	redis        *redis.Options // nil for the embedded Redis
 	redisWait    time.Duration
 	redisTimeout time.Duration
+	outageWait   time.Duration
 	locker       lockerKind
 	fallback     fallback
 
@@ -90,6 +91,7 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	flags.StringVar(&redisAddr, "redis", "", "")
 	flags.Func("redis-wait", "", durationFlag(&c.redisWait))
 	flags.Func("redis-timeout", "", durationFlag(&c.redisTimeout))
+	flags.Func("outage-wait", "", durationFlag(&c.outageWait))
 	flags.Func("locker", "", choiceFlag(&c.locker, lockerQueue, lockerRedsync))
 	flags.StringVar(&upstream, "upstream", "", "")
 	flags.StringVar(&apiKey, "api-key", "", "")

@@ -124,6 +124,7 @@ func guardOptions(locks lock.Locker, store *redislock.Locker, c config, observe 
 	queue, _ := locks.(*redislock.Locker)
 	opts := []middleware.Option{
 		middleware.WithObserver(observe),
+		middleware.WithOutageWait(c.outageWait),
 		middleware.WithJoin(join.New(queue)),
 		middleware.WithDeny(func(w http.ResponseWriter, r *http.Request, d middleware.Denial) {
 			logReason(r, d.Reason)

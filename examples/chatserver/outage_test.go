@@ -43,6 +43,17 @@ func TestOutageIsReported(t *testing.T) {
 	assert.NotContains(t, p.Output(), page.StatusPath, "status polls are logged")
 }
 
+func TestOutageWaitServesAfterAStall(t *testing.T) {
+	t.Parallel()
+	srv := redistest.Start(t)
+	p := startPod(t, "-redis", srv.Addr(), "-model-delay", "0", "-redis-timeout", "500ms", "-outage-wait", "1m")
+	srv.Pause()
+	pending := call{user: "alice"}.start(t, p.url)
+	p.WaitFor("backend unavailable")
+	srv.Resume()
+	assert.Equal(t, http.StatusOK, receive(t, pending).status)
+}
+
 func TestFallbackServesWithoutRedis(t *testing.T) {
 	t.Parallel()
 	srv := redistest.Start(t)

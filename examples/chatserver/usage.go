@@ -17,6 +17,8 @@ Server:
                             queue    redislock: arrival order and shared answers
                                      across pods
                             redsync  redsynclock: redsync mutexes with backoff
+  -outage-wait duration   how long a message waits for an unavailable Redis
+                          before -fallback applies (default 0)
   -fallback mode          what to do while Redis is unavailable (default none)
                             none   reject messages with 503
                             local  lock sessions within this pod only

@@ -33,6 +33,9 @@ var setups = []setup{
 
 const userHeader = "X-User-ID"
 
+// outageWait lets requests survive a stall of Redis, which shares the CPU with all users.
+const outageWait = 10 * time.Second
+
 // Each user has one chat, so the user is both the key and the caller.
 var userKey = keyfuncs.Header(userHeader)
 
@@ -42,13 +45,15 @@ func noProtection(mux *http.ServeMux, _ *redislock.Locker, chat http.Handler) er
 }
 
 func lockAlone(mux *http.ServeMux, locks *redislock.Locker, chat http.Handler) error {
-	mux.Handle("POST /chat", httplock.New(locks, userKey, middleware.WithWait(userTimeout))(chat))
+	guard := httplock.New(locks, userKey, middleware.WithWait(userTimeout), middleware.WithOutageWait(outageWait))
+	mux.Handle("POST /chat", guard(chat))
 	return nil
 }
 
 func everythingOn(mux *http.ServeMux, locks *redislock.Locker, chat http.Handler) error {
 	guard, err := middleware.NewGuard(locks, userKey,
 		middleware.WithWait(userTimeout),
+		middleware.WithOutageWait(outageWait),
 		middleware.WithCaller(userKey),
 		middleware.WithJoin(join.New(locks)),
 		middleware.WithReplay(replay.New(locks, time.Hour, replay.WithUnkeyed(time.Minute))),

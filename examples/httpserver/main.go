@@ -23,6 +23,7 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/zklock"
@@ -33,6 +34,7 @@ func main() {
 	addr := flag.String("redis", "", "Redis `address`, such as localhost:6379 (default: lock in this process only)")
 	redisWait := flag.Duration("redis-wait", 10*time.Second, "how long to wait for Redis at start-up")
 	redisTimeout := flag.Duration("redis-timeout", 500*time.Millisecond, "time limit of one Redis command")
+	outageWait := flag.Duration("outage-wait", 0, "how long a request waits for an unavailable Redis or ZooKeeper before it gets 503")
 	kind := flag.String("locker", "queue", "`kind` of Locker on Redis, queue or redsync; all pods must use the same")
 	zookeeper := flag.String("zookeeper", "", "comma-separated ZooKeeper `addresses`, to use instead of Redis")
 	flag.Parse()
@@ -41,6 +43,9 @@ func main() {
 	}
 	if *kind != "queue" && *kind != "redsync" {
 		log.Fatalf("-locker %q: must be queue or redsync", *kind)
+	}
+	if *outageWait != 0 && *outageWait < time.Millisecond {
+		log.Fatalf("-outage-wait %v: must be 0 or at least 1ms", *outageWait)
 	}
 
 	var locks lock.Locker = memlock.New()
@@ -76,7 +81,7 @@ func main() {
 		log.Fatal(err)
 	}
 	log.Printf("try: curl -X POST http://%s/orders/42/pay", l.Addr())
-	srv := &http.Server{Handler: newHandler(locks), ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 30 * time.Second}
+	srv := &http.Server{Handler: newHandler(locks, *outageWait), ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 30 * time.Second}
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	drained := make(chan error, 1)
 	context.AfterFunc(ctx, func() {
@@ -90,8 +95,9 @@ func main() {
 	<-drained // The Locker must stay open until all handlers have returned.
 }
 
-func newHandler(locks lock.Locker) http.Handler {
-	guard := httplock.New(locks, keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order")))
+func newHandler(locks lock.Locker, outageWait time.Duration) http.Handler {
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
+	guard := httplock.New(locks, key, middleware.WithOutageWait(outageWait))
 	mux := http.NewServeMux()
 	mux.Handle("POST /orders/{order}/pay", guard(http.HandlerFunc(pay)))
 	return mux

@@ -84,6 +84,19 @@ func TestTwoProcessesPayOneOrderSequentially(t *testing.T) {
 	}
 }
 
+func TestOutageWaitServesAfterAStall(t *testing.T) {
+	t.Parallel()
+	srv := redistest.Start(t)
+	p := start(t, "-redis", srv.Addr(), "-outage-wait", "1m")
+	url := payURL(p)
+	srv.Pause()
+	body := make(chan string, 1)
+	go func() { body <- post(t, url) }()
+	p.WaitFor("backend unavailable")
+	srv.Resume()
+	assert.Contains(t, <-body, "order 42: paid")
+}
+
 func TestStartFails(t *testing.T) {
 	t.Parallel()
 	srv := redistest.Start(t)
@@ -91,6 +104,7 @@ func TestStartFails(t *testing.T) {
 	for args, want := range map[string]string{
 		"-zookeeper a/b":                         "must be one host:port",
 		"-zookeeper a/b -redis " + srv.Addr():    "either -redis or -zookeeper",
+		"-outage-wait -1s":                       "must be 0 or at least 1ms",
 		"-locker etcd":                           "must be queue or redsync",
 		"-redis-wait 200ms -redis " + srv.Addr(): "cannot use Redis",
 	} {
