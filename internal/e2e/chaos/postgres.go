@@ -27,7 +27,8 @@ func startPostgres(t testing.TB) backend {
 	primary.Stop()
 	standby, err := primary.Clone()
 	require.NoError(t, err)
-	t.Cleanup(func() { _ = standby.Close() })
+	closeClone := standby.Close // bound now, because a failover swaps the variables
+	t.Cleanup(func() { _ = closeClone() })
 
 	startPrimary := func() { require.NoError(t, primary.Start(keepWAL)) }
 	startStandby := func() {
