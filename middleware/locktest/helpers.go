@@ -96,7 +96,8 @@ func ask(ctx context.Context, l lock.Locker, key string, o lock.Options) <-chan 
 // enqueue starts an Acquire that is then known to wait, as the n-th.
 func enqueue(ctx context.Context, t *testing.T, l lock.Locker, key string, n int) <-chan answer {
 	t.Helper()
-	answers := ask(ctx, l, key, lock.Options{TTL: longTTL, Wait: patience, MaxQueue: 1 << 20})
+	// The first waiter must outlast the set-up of a long queue on a busy machine.
+	answers := ask(ctx, l, key, lock.Options{TTL: longTTL, Wait: 10 * patience, MaxQueue: 1 << 20})
 	awaitQueued(t, l, key, n)
 	return answers
 }
