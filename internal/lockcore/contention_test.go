@@ -100,6 +100,25 @@ func TestBurstOfDistinctKeysIsNotAnOutage(t *testing.T) {
 	})
 }
 
+func TestBurstOfReleasesIsNotAnOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := newSlowStore()
+		store.releaseTime = 2 * time.Millisecond
+		l, finish := store.newLocker(t), make(chan struct{})
+		var wg sync.WaitGroup
+		for i := range 500 {
+			lease, err := l.Acquire(t.Context(), strconv.Itoa(i), waitFor(0))
+			require.NoError(t, err)
+			wg.Go(func() {
+				<-finish
+				assert.NoError(t, lease.Release(t.Context()))
+			})
+		}
+		close(finish)
+		wg.Wait()
+	})
+}
+
 func TestOutageRejectsABurstWithinASecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := newSlowStore()

@@ -88,11 +88,7 @@ func (ls *lease) release(ctx context.Context) error {
 		return lost
 	}
 	defer ls.caller.turn.Pass()
-	ctx, cancel := ls.locker.callContext(ctx)
-	defer cancel()
-	ls.locker.limiter.occupy()
-	err := ls.locker.backend.Release(ctx, ls.claim)
-	ls.locker.limiter.free()
+	err := ls.locker.release(ctx, ls.claim)
 	switch {
 	case errors.Is(err, lock.ErrLost):
 		ls.reportLoss(err)
@@ -100,6 +96,21 @@ func (ls *lease) release(ctx context.Context) error {
 		ls.locker.releaseInBackground(ls.claim)
 		return ls.locker.unavailable(err)
 	}
+	return err
+}
+
+// release calls the back end. In a burst of releases, the timeout of a call starts
+// only when the call has a slot.
+func (l *Locker) release(ctx context.Context, c Claim) error {
+	l.limiter.occupy()
+	defer l.limiter.free()
+	if err := l.releases.enter(l.lifetime, maxReleaseWait*l.config.Timeout); err != nil {
+		return err
+	}
+	ctx, cancel := l.callContext(ctx)
+	defer cancel()
+	err := l.backend.Release(ctx, c)
+	l.releases.leave(err != nil && !errors.Is(err, lock.ErrLost))
 	return err
 }
 

@@ -19,6 +19,11 @@ const maxCongestedWaiters = 8 * maxInFlight
 
 var errTooManyCalls = errors.New("too many calls are in flight")
 
+const (
+	maxReleases    = 256 // the limit of concurrent releases
+	maxReleaseWait = 8   // the number of timeouts for which a release waits for a slot
+)
+
 // A limiter is a semaphore that rejects its waiters during an outage.
 type limiter struct {
 	slots   chan struct{}
@@ -70,8 +75,8 @@ func (lim *limiter) leave(failed bool) {
 	lim.free()
 }
 
-// occupy counts a release, which must not wait. Attempts slow down instead, so
-// that releases cannot pile up. The caller must call free.
+// occupy counts a release, which must not wait behind attempts. Attempts slow
+// down instead, so that releases cannot pile up. The caller must call free.
 func (lim *limiter) occupy() {
 	lim.mu.Lock()
 	defer lim.mu.Unlock()

@@ -45,7 +45,8 @@ type Locker struct {
 	sessions SessionBackend // backend, or nil if it has no sessions
 	queue    turn.Queue[string, *caller]
 	attempts singleflight.Group // the attempt in flight, by key
-	limiter  limiter
+	limiter  limiter            // the limit of attempts
+	releases limiter
 
 	lifetime context.Context // cancelled by Close, with mu held
 	stop     context.CancelFunc
@@ -67,6 +68,8 @@ func New(backend Backend, config Config) *Locker {
 	l.lifetime, l.stop = context.WithCancel(context.Background())
 	l.limiter.slowWait = config.Timeout / 2
 	l.limiter.slots = make(chan struct{}, maxInFlight)
+	l.releases.slowWait = maxReleaseWait * config.Timeout // releases are never rejected early
+	l.releases.slots = make(chan struct{}, maxReleases)
 	l.breakerPoller = make(chan struct{}, 1)
 	l.queue.Quit = func(*caller) <-chan struct{} { return l.lifetime.Done() }
 	return l

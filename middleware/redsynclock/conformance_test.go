@@ -4,7 +4,6 @@ import (
 	"crypto/rand"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -16,9 +15,6 @@ import (
 )
 
 func TestConformance(t *testing.T) { testMasters(t, 1) }
-
-// minTTL leaves a busy machine time for each renewal.
-const minTTL = 1500 * time.Millisecond
 
 // timeoutOfCase returns the default for the cases that expect an error within a second.
 func timeoutOfCase(t *testing.T) redsynclock.Option {
@@ -50,7 +46,6 @@ func testMasters(t *testing.T, n int) {
 		return locktest.Fixture{
 			Locker:    open(t, dial(t, proxied...), timeoutOfCase(t), redsynclock.WithPrefix(prefix)),
 			Peer:      open(t, dial(t, direct...), redsynclock.WithPrefix(prefix)),
-			MinTTL:    minTTL,
 			LocalWork: true,
 			Lose: func(key string) {
 				for _, srv := range servers {

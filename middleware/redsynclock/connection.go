@@ -3,6 +3,7 @@ package redsynclock
 import (
 	"cmp"
 	"context"
+	"net"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -37,8 +38,19 @@ func newConnection(app *redis.Client, timeout time.Duration, w *warnings) *conne
 	// go-redis needs a spare connection while it renews streaming credentials.
 	client := endpoint.NewClient(2, func(o *redis.Options) {
 		o.DialTimeout, o.ReadTimeout, o.WriteTimeout = max(timeout, dialTimeout), timeout, timeout
+		hideSockets(o)
 	})
 	return &connection{endpoint: endpoint, client: client, warnings: w}
+}
+
+// hideSockets saves the system call with which go-redis checks a connection before
+// each round trip. If the connection is closed, the batcher repeats its calls.
+func hideSockets(o *redis.Options) {
+	dial := o.Dialer
+	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+		conn, err := dial(ctx, network, addr)
+		return struct{ net.Conn }{conn}, err
+	}
 }
 
 // connect logs in if necessary. Shortly after a failure, it returns the same

@@ -67,7 +67,6 @@ func testTopology(t *testing.T, servers []*redistest.Server, direct redis.Univer
 		return locktest.Fixture{
 			Locker:    open(t, []redis.UniversalClient{client}, timeoutOfCase(t), redsynclock.WithPrefix(prefix)),
 			Peer:      open(t, []redis.UniversalClient{direct}, redsynclock.WithPrefix(prefix)),
-			MinTTL:    minTTL,
 			LocalWork: true,
 			Lose:      func(key string) { require.NoError(t, direct.Del(t.Context(), prefix+key).Err()) },
 			Break:     func() { cut(true) },
