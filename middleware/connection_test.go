@@ -235,3 +235,20 @@ func TestSlowHandlerKeepsItsConnection(t *testing.T) {
 		assert.False(t, resp.Close)
 	})
 }
+
+// httputil.ReverseProxy can read the body once more after its response has started. An error
+// then ends the upstream's stream.
+func TestFinishedBodyStaysAtEOFAfterAFlush(t *testing.T) {
+	t.Parallel()
+	for name, option := range map[string]middleware.Option{"unbuffered": middleware.WithWait(0), "buffered": middleware.WithJoin(join.New(nil))} {
+		lastRead := make(chan error, 1)
+		srv := guarded(t, http1, newGuard(t, memlock.New(), option), func(w http.ResponseWriter, r *http.Request) {
+			_, _ = io.CopyN(io.Discard, r.Body, r.ContentLength)
+			flush(w)
+			_, err := r.Body.Read(make([]byte, 1))
+			lastRead <- err
+		})
+		sendRaw(t, srv, "HTTP/1.1", "Content-Length: 4\r\n\r\nbody")
+		assert.Equal(t, io.EOF, <-lastRead, name)
+	}
+}

@@ -146,6 +146,11 @@ type watchedBody struct {
 }
 
 func (b *watchedBody) Read(p []byte) (int, error) {
+	// net/http closes an HTTP/1 body when the response starts. httputil.ReverseProxy can read
+	// once more after that, and any error except EOF would end the upstream's stream.
+	if !b.unread.Load() {
+		return 0, io.EOF
+	}
 	b.reading.Store(true)
 	defer b.reading.Store(false)
 	n, err := b.ReadCloser.Read(p)
