@@ -62,7 +62,7 @@ func quotaEstimate(store *redislock.Locker, user keyfuncs.Func, limits func(*htt
 }
 
 func quotaSettle(r *http.Request, tokens int64) (err error) {
-	if reservation, ok := quota.From(r.Context()); ok { // in gin: c.Request.Context()
+	if reservation, ok := quota.From(r.Context()); ok {
 		err = reservation.Settle(r.Context(), tokens)
 	}
 	return err

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/ginctx"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -45,7 +46,7 @@ func (f *fallbackLocker) countRun(ctx context.Context, r *http.Request, lease *f
 	out.requests++
 	if out.began.IsZero() {
 		f.current.Store(out)
-		out.began, out.route = time.Now(), cmp.Or(r.Pattern, r.Method+" "+r.URL.Path)
+		out.began, out.route = time.Now(), cmp.Or(ginctx.Route(r), r.Method+" "+r.URL.Path)
 		f.report(ctx, out, lock.FallbackBegan{Route: out.route, Fallback: f.name, Err: lease.primaryErr})
 	}
 }
