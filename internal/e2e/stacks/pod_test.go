@@ -50,12 +50,15 @@ func (s stack) start(t *testing.T, svc service) (a, b *pod) {
 	return s.startPod(t, redis, svc), s.startPod(t, redis, svc)
 }
 
-func (s stack) startPod(t *testing.T, redis *redistest.Server, svc service) *pod {
-	locks, err := redislock.New(redis.Client(), redislock.WithRestartGrace(0))
+func openRedislock(t *testing.T, redis *redistest.Server) *redislock.Locker {
+	locks, err := redislock.New(redis.Client(), redislock.WithRestartGrace(0), redislock.WithTimeout(timeout))
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = locks.Close() })
+	return locks
+}
 
-	p := &pod{t: t}
+func (s stack) startPod(t *testing.T, redis *redistest.Server, svc service) *pod {
+	p, locks := &pod{t: t}, openRedislock(t, redis)
 	options := append([]middleware.Option{middleware.WithObserver(p.events.Observe), middleware.WithWait(timeout)}, svc.options...)
 	if svc.join {
 		options = append(options, middleware.WithJoin(join.New(locks)))
@@ -66,10 +69,26 @@ func (s stack) startPod(t *testing.T, redis *redistest.Server, svc service) *pod
 	if svc.key == nil {
 		svc.key = keyfuncs.PathValue("id")
 	}
+	var err error
 	p.guard, err = middleware.NewGuard(locks, svc.key, options...)
 	require.NoError(t, err)
+	p.url, p.client = startServer(t, s.protocol, s.nginx, s.router(p.guard, svc.handler))
+	return p
+}
 
-	srv := httptest.NewUnstartedServer(s.router(p.guard, svc.handler))
+// A protocol is the HTTP version of the client. The zero value means HTTP/1.1.
+type protocol string
+
+const (
+	http1 protocol = "HTTP1.1"
+	http2 protocol = "HTTP2"
+)
+
+var protocols = []protocol{http1, http2}
+
+// startServer serves h. If nginx has directives, the client connects through an nginx.
+func startServer(t *testing.T, p protocol, nginx string, h http.Handler) (url string, client *http.Client) {
+	srv := httptest.NewUnstartedServer(h)
 	srv.Config.ErrorLog = discardLog
 	// With the default send buffer, a handler must compress megabytes before a stalled
 	// client blocks it. That takes many seconds with the race detector.
@@ -78,18 +97,18 @@ func (s stack) startPod(t *testing.T, redis *redistest.Server, svc service) *pod
 			_ = tcp.SetWriteBuffer(64 << 10)
 		}
 	}
-	if srv.EnableHTTP2 = s.http2; s.http2 {
+	if srv.EnableHTTP2 = p == http2 && nginx == ""; srv.EnableHTTP2 {
 		srv.StartTLS()
 	} else {
 		srv.Start()
 	}
 	t.Cleanup(srv.Close)
-	p.url, p.client = srv.URL, srv.Client()
-	if s.nginx != "" {
-		p.client = startNginx(t, srv.URL, s.nginx)
+	client = srv.Client()
+	if nginx != "" {
+		client = startNginx(t, p, srv.URL, nginx)
 	}
-	p.client.Timeout = timeout
-	return p
+	client.Timeout = timeout
+	return srv.URL, client
 }
 
 const nginxConfig = `
@@ -119,16 +138,24 @@ error_log stderr notice;
 `
 
 // startNginx returns a client that sends every request through a new nginx to upstream.
-func startNginx(t *testing.T, upstream, directives string) *http.Client {
+func startNginx(t *testing.T, p protocol, upstream, directives string) *http.Client {
 	nginx := testkit.Program(t, "nginx", "apt-get install nginx")
 	dir, err := os.MkdirTemp("", "nginx") // The path of t.TempDir is too long for a socket.
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	socket, config := filepath.Join(dir, "socket"), filepath.Join(dir, "nginx.conf")
-	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, socket, upstream, directives), 0o600))
+	listen, versions := socket, new(http.Protocols)
+	if p == http2 {
+		listen += " http2"
+		versions.SetUnencryptedHTTP2(true)
+	} else {
+		versions.SetHTTP1(true)
+	}
+	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, listen, upstream, directives), 0o600))
 	// nginx logs its version after it has opened the socket.
 	proctest.Start(t, exec.Command(nginx, "-p", dir, "-c", config, "-e", "stderr")).WaitFor(": nginx/")
 	return &http.Client{Transport: &http.Transport{
+		Protocols: versions,
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "unix", socket)
 		},

@@ -43,16 +43,16 @@ func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // A stack is everything between the client and the handler of POST /orders/{id}.
 type stack struct {
-	name   string
-	router func(*middleware.Guard, handler) http.Handler
-	http2  bool
-	nginx  string // directives of nginx's location block; empty for no proxy
+	name     string
+	router   func(*middleware.Guard, handler) http.Handler
+	protocol protocol
+	nginx    string // directives of nginx's location block; empty for no proxy
 }
 
 var stacks = []stack{
 	{name: "ServeMux", router: onServeMux},
 	{name: "gin", router: onGin},
-	{name: "gin over HTTP2", router: onGin, http2: true},
+	{name: "gin over HTTP2", router: onGin, protocol: http2},
 	{name: "gin with inner gzip", router: onGinWithInnerGzip},
 	{name: "chi", router: func(g *middleware.Guard, h handler) http.Handler { return chiRouter(g, h.ServeHTTP) }},
 	{name: "echo v4", router: func(g *middleware.Guard, h handler) http.Handler { return onEcho(echoGuard(g), h) }},

@@ -1,0 +1,140 @@
+package stacks_test
+
+import (
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/preset"
+	"github.com/reqlock/reqlock/middleware/quota"
+	"github.com/reqlock/reqlock/middleware/redislock"
+	"github.com/reqlock/reqlock/middleware/redsynclock"
+	"github.com/reqlock/reqlock/middleware/replay"
+	"github.com/reqlock/reqlock/middleware/resume"
+)
+
+// A feature is an option that the matrix switches on and off.
+type feature struct {
+	name   string
+	option func(backend) (middleware.Option, error)
+	// client sends another request for the running answer. It can be nil.
+	client func(d *deployment, first *client) *client
+}
+
+var features = []*feature{withJoin, withReplay, withResume, withQuota, withInterrupt}
+
+const userHeader = "X-User-ID"
+
+var user, chatID = keyfuncs.Header(userHeader), keyfuncs.PathValue("id")
+
+var withJoin = &feature{
+	name: "join",
+	option: func(b backend) (middleware.Option, error) {
+		sharer, err := join.For(b.locks)
+		return middleware.WithJoin(sharer), err
+	},
+	client: func(d *deployment, _ *client) *client {
+		if d.locker.localJoin {
+			return d.post(d.a)
+		}
+		return d.post(d.b)
+	},
+}
+
+var withReplay = &feature{
+	name: "replay",
+	option: func(b backend) (middleware.Option, error) {
+		recorder, err := replay.For(b.locks, time.Hour)
+		return middleware.WithReplay(recorder), err
+	},
+}
+
+var withResume = &feature{
+	name: "resume",
+	option: func(b backend) (middleware.Option, error) {
+		log, err := resume.For(b.locks)
+		return middleware.WithResume(log, user), err
+	},
+	client: func(d *deployment, first *client) *client {
+		// The client must miss an event, because gzhttp sends no header before the first byte.
+		received, missed, _ := strings.Cut(first.events, "\n\n")
+		if len(first.ids) == 0 || missed == "" {
+			return d.send(d.b, http.MethodGet, "", "", http.Header{})
+		}
+		c := d.send(d.b, http.MethodGet, "", "", http.Header{"Last-Event-Id": first.ids[:1]})
+		c.events = received + "\n\n"
+		return c
+	},
+}
+
+var withQuota = &feature{
+	name: "quota",
+	option: func(b backend) (middleware.Option, error) {
+		limits := func(*http.Request) []quota.Limit { return []quota.Limit{quota.Tokens(1e6, time.Hour)} }
+		return middleware.WithQuota(quota.New(b.store, user, limits)), nil
+	},
+}
+
+var withInterrupt = &feature{
+	name:   "interrupt",
+	option: func(backend) (middleware.Option, error) { return middleware.WithInterrupt(timeout), nil },
+}
+
+// A constructor creates the guard. It receives the options of the features that it does not include.
+type constructor struct {
+	name     string
+	includes []*feature
+	newGuard func(lock.Locker, []middleware.Option) (*middleware.Guard, error)
+}
+
+var constructors = []*constructor{
+	{"NewGuard", nil, func(l lock.Locker, opts []middleware.Option) (*middleware.Guard, error) {
+		return middleware.NewGuard(l, chatID, opts...)
+	}},
+	chatPreset,
+	{"Payments", []*feature{withReplay}, func(l lock.Locker, opts []middleware.Option) (*middleware.Guard, error) {
+		return preset.Payments(l, preset.PaymentsConfig{User: user, Resource: chatID}, opts...)
+	}},
+}
+
+var chatPreset = &constructor{"Chat", []*feature{withJoin, withReplay, withResume}, func(l lock.Locker, opts []middleware.Option) (*middleware.Guard, error) {
+	return preset.Chat(l, preset.ChatConfig{User: user, Session: chatID}, opts...)
+}}
+
+func (c *constructor) has(f *feature) bool { return slices.Contains(c.includes, f) }
+
+// A backend is the Locker of a pod and the store of its quota. A nil store selects memory.
+type backend struct {
+	locks lock.Locker
+	store *redislock.Locker
+}
+
+type locker struct {
+	name      string
+	localJoin bool // whether the pods share locks, but not running answers
+	open      func(*testing.T, *redistest.Server) backend
+}
+
+var lockers = []*locker{
+	{name: "memlock", open: func(*testing.T, *redistest.Server) backend { return backend{locks: memlock.New()} }},
+	{name: "redislock", open: func(t *testing.T, redis *redistest.Server) backend {
+		locks := openRedislock(t, redis)
+		return backend{locks, locks}
+	}},
+	{name: "redsynclock", localJoin: true, open: func(t *testing.T, redis *redistest.Server) backend {
+		locks, err := redsynclock.New(redis.Client(), redsynclock.WithTimeout(timeout))
+		require.NoError(t, err)
+		t.Cleanup(func() { _ = locks.Close() })
+		return backend{locks, openRedislock(t, redis)}
+	}},
+}

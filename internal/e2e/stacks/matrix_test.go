@@ -1,0 +1,201 @@
+package stacks_test
+
+import (
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/e2e/fakemodel"
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+func TestMatrix(t *testing.T) {
+	t.Parallel()
+	redis := redistest.Start(t)
+	for _, s := range scenarios() {
+		t.Run(s.String(), func(t *testing.T) {
+			t.Parallel()
+			assert.Equal(t, s.expect(), s.deploy(t, redis).run())
+		})
+	}
+}
+
+// A scenario is one case of the matrix.
+type scenario struct {
+	features, off []*feature
+	constructor   *constructor
+	stack         *chatStack
+	handler       *chatHandler
+	format        *fakemodel.Format
+	ending        ending
+	locker        *locker
+	protocol      protocol
+}
+
+// scenarios returns every pair of values, and then every pair again with all features on.
+func scenarios() []scenario {
+	setUp := []dimension[scenario]{
+		valuesOf(constructors, func(s *scenario, v *constructor) { s.constructor = v }),
+		valuesOf(chatStacks, func(s *scenario, v *chatStack) { s.stack = v }),
+		valuesOf(chatHandlers, func(s *scenario, v *chatHandler) { s.handler = v }),
+		valuesOf(fakemodel.Formats, func(s *scenario, v *fakemodel.Format) { s.format = v }),
+		valuesOf(endings, func(s *scenario, v ending) { s.ending = v }),
+		valuesOf(lockers, func(s *scenario, v *locker) { s.locker = v }),
+		valuesOf(protocols, func(s *scenario, v protocol) { s.protocol = v }),
+	}
+	var onOrOff []dimension[scenario]
+	for _, f := range features {
+		onOrOff = append(onOrOff, dimension[scenario]{
+			func(s *scenario) { s.features = append(s.features, f) },
+			func(s *scenario) { s.off = append(s.off, f) },
+		})
+	}
+	all := pairwise(slices.Concat(setUp, onOrOff), scenario.possible)
+	for _, s := range pairwise(setUp, scenario.possible) {
+		s.features = features
+		all = append(all, s)
+	}
+	return all
+}
+
+// possible reports whether the values that are already set fit together.
+func (s scenario) possible() bool {
+	if s.handler == ginStream && s.stack != nil && !s.stack.gin {
+		return false
+	}
+	return s.constructor == nil || !slices.ContainsFunc(s.off, s.constructor.has)
+}
+
+func (s scenario) has(f *feature) bool { return slices.Contains(s.features, f) }
+
+// detaches reports whether the handler continues without any client.
+func (s scenario) detaches() bool { return s.has(withReplay) || s.has(withResume) }
+
+func (s scenario) String() string {
+	names := []string{s.stack.name, s.handler.name, s.format.Name, string(s.ending), s.locker.name, string(s.protocol), s.constructor.name}
+	for _, f := range features {
+		if s.has(f) {
+			names = append(names, f.name)
+		}
+	}
+	return strings.Join(names, ",")
+}
+
+// A result is everything that users can observe.
+type result struct {
+	Answers  map[string]answer // by client
+	Runs     int64             // calls of the model, including the retry
+	Tokens   int64             // sum of all charges
+	Warnings []string          // sorted "feature: cause" of each lock.Degraded
+}
+
+// expect derives the result from the format, the ending and the features alone, apart from
+// the exceptions at its end.
+func (s scenario) expect() result {
+	f := s.format
+	whole := answer{Status: http.StatusOK, Events: f.Head + f.Tail(f.Request)}
+	part := answer{Status: http.StatusOK, Events: f.Head, Aborted: s.ending != truncated || mustAbort(f)}
+	finishes := s.ending == complete || s.ending == dropped && (s.detaches() || s.has(withJoin))
+	live, tokens := part, f.HeadTokens
+	if finishes {
+		live, tokens = whole, f.Tokens
+	}
+
+	want := result{Runs: 1, Answers: map[string]answer{"first": live, "retry": whole}}
+	if s.ending == dropped {
+		want.Answers["first"] = part
+	}
+	if !s.has(withReplay) {
+		want.Runs, tokens = 2, tokens+f.Tokens
+	} else if !finishes {
+		want.Answers["retry"] = answer{Status: http.StatusConflict, Reason: middleware.CutShort}
+	}
+	if s.has(withQuota) {
+		want.Tokens = tokens
+	}
+	if s.has(withJoin) {
+		want.Answers[withJoin.name] = live
+	}
+	if s.has(withResume) {
+		live.ErrorEvent = live.Aborted
+		want.Answers[withResume.name] = live
+	}
+
+	// The exceptions follow. Each one must come with a warning.
+	if s.constructor == chatPreset && s.locker.localJoin { // A duplicate must reach the same pod.
+		want.Warnings = append(want.Warnings, "join: local_store")
+	}
+	if s.has(withQuota) && f == fakemodel.Custom { // An unknown format can only be estimated.
+		want.Warnings = append(want.Warnings, "quota: unknown_format")
+	}
+	if s.has(withResume) && f == fakemodel.Ollama { // NDJSON has neither events nor IDs.
+		want.Answers[withResume.name] = answer{Status: http.StatusNoContent}
+		want.Warnings = append(want.Warnings, "resume: not_event_stream")
+	}
+	return want
+}
+
+// run starts an answer, adds the clients of the features, ends the answer, and sends a retry.
+func (d *deployment) run() result {
+	first := d.post(d.a).awaitHead()
+	if d.stack.gzip {
+		require.True(d.t, first.resp.Uncompressed, "the compressor is not active")
+	}
+	if d.ending == dropped && d.detaches() {
+		d.drop(first) // The handler must survive until the other clients arrive.
+	}
+	clients := map[string]*client{"first": first}
+	for _, f := range d.features {
+		if f.client != nil {
+			clients[f.name] = f.client(d, first).awaitHead()
+		}
+	}
+	d.end(first)
+
+	got := result{Answers: map[string]answer{}}
+	for name, c := range clients {
+		got.Answers[name] = c.finish()
+	}
+	d.awaitIdle()
+	got.Answers["retry"] = d.post(d.b).finish()
+	d.awaitIdle()
+
+	got.Runs = d.model.runs.Load()
+	for _, e := range guardtest.Of[lock.Settled](&d.events) {
+		require.NoError(d.t, e.Err)
+		got.Tokens += e.Tokens
+	}
+	warnings := map[string]bool{} // Both pods can warn.
+	for _, e := range guardtest.Of[lock.Degraded](&d.events) {
+		d.t.Log(e.Err)
+		parts := strings.Split(e.Err.Error(), ": ")
+		warnings[strings.Join(parts[:min(2, len(parts))], ": ")] = true
+	}
+	got.Warnings = slices.Sorted(maps.Keys(warnings))
+	return got
+}
+
+func (d *deployment) end(first *client) {
+	switch {
+	case d.ending == stopped && d.has(withInterrupt):
+		newer := d.send(d.b, http.MethodPost, "?"+newerMessage, "", http.Header{"Idempotency-Key": {"message-2"}})
+		require.Equal(d.t, answer{Status: http.StatusNoContent}, newer.finish())
+	case d.ending == stopped:
+		require.JSONEq(d.t, `{"stopped":true}`, d.stop())
+	case d.ending == dropped && !d.detaches():
+		d.drop(first)
+		if d.has(withJoin) { // Without a follower, the disconnect must cancel the model.
+			close(d.model.proceed)
+		}
+	default:
+		close(d.model.proceed)
+	}
+}
