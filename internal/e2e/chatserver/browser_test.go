@@ -11,6 +11,7 @@ import (
 	cdplog "github.com/chromedp/cdproto/log"
 	"github.com/chromedp/cdproto/runtime"
 	"github.com/chromedp/chromedp"
+	"github.com/gin-gonic/gin"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit"
@@ -31,6 +32,7 @@ func TestMain(m *testing.M) {
 	if err := os.Chdir("../../.."); err != nil {
 		log.Fatal(err)
 	}
+	gin.SetMode(gin.TestMode)
 	m.Run()
 	close(idle)
 	for c := range idle {
@@ -78,15 +80,23 @@ func startChromium(t *testing.T) chromium {
 	return c
 }
 
-// A browser is a Chromium tab that shows the demo page.
+// A browser is a Chromium tab.
 type browser struct {
 	t   *testing.T
 	ctx context.Context
 }
 
-// openPage opens the page in a new tab. The test fails if the page throws an exception, logs
-// to the console or violates its security policy.
+// openPage opens the demo page in a new tab.
 func openPage(t *testing.T, p *pod) *browser {
+	t.Helper()
+	b := openTab(t)
+	b.load(p)
+	return b
+}
+
+// openTab opens an empty tab. The test fails if a page in that tab throws an exception, logs
+// to the console or violates its security policy.
+func openTab(t *testing.T) *browser {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(borrowChromium(t), 2*time.Minute)
 	t.Cleanup(cancel)
@@ -104,9 +114,7 @@ func openPage(t *testing.T, p *pod) *browser {
 			}
 		}
 	}))
-	b := &browser{t, ctx}
-	b.load(p)
-	return b
+	return &browser{t, ctx}
 }
 
 func (b *browser) load(p *pod) {

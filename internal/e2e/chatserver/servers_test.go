@@ -1,5 +1,5 @@
-// Package chatserver tests the chat server example with Chromium, OpenAI's SDKs
-// and the npm package ai.
+// Package chatserver tests the chat server example and the guard with real clients:
+// Chromium, the SDKs of model vendors, and SSE libraries.
 package chatserver
 
 import (

@@ -1,0 +1,137 @@
+package chatserver
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/chromedp/chromedp"
+	"github.com/gin-contrib/gzip"
+	"github.com/gin-gonic/gin"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/internal/e2e/fakemodel"
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/quota"
+	"github.com/reqlock/reqlock/middleware/redislock"
+	"github.com/reqlock/reqlock/middleware/replay"
+	"github.com/reqlock/reqlock/middleware/resume"
+)
+
+func TestClientsWithAllFeaturesBehindGzip(t *testing.T) {
+	t.Parallel()
+	for client, format := range map[string]*fakemodel.Format{
+		"openai":             fakemodel.Chat,
+		"openai-responses":   fakemodel.Responses,
+		"anthropic":          fakemodel.Anthropic,
+		"genai":              fakemodel.Gemini,
+		"ai":                 fakemodel.Vercel,
+		"fetch-event-source": fakemodel.Chat,
+	} {
+		t.Run(client, func(t *testing.T) {
+			parallel(t)
+			url, events := serveAllFeatures(t, format, "")
+			requireSuccess(t, startNode(t, "clients.js", client, url, fakemodel.FirstText, fakemodel.LastText))
+			requireOneWholeAndOneStoppedRun(t, format, events)
+		})
+	}
+}
+
+// browserScript defines read, which posts the action "proceed" or "stop" after the first data.
+const browserScript = `async function read(action, body) {
+	const response = await fetch("/api/chat/completions", { method: "POST", body, headers: { "Idempotency-Key": action } });
+	let text = "";
+	try {
+		for await (const piece of response.body.pipeThrough(new TextDecoderStream())) {
+			if (!text) fetch("/" + action, { method: "POST" });
+			text += piece;
+		}
+	} catch (error) {
+		text += error.name;
+	}
+	return text.replaceAll(/^id:.*\n/gm, "");
+}`
+
+func TestBrowserFetchWithAllFeaturesBehindGzip(t *testing.T) {
+	parallel(t)
+	const stopEvent = "event: stopped\ndata: {}\n\n"
+	format := fakemodel.Chat
+	url, events := serveAllFeatures(t, format, stopEvent)
+	b := openTab(t)
+	b.do(chromedp.Navigate(url))
+	read := func(action string) []string {
+		b.until(fmt.Sprintf(`(read(%q, %q).then((text) => { document.body.textContent = text; document.title = %[1]q }), true)`, action, format.Request))
+		b.until(fmt.Sprintf(`document.title === %q`, action))
+		return b.texts("body")
+	}
+	assert.Equal(t, []string{format.Head + format.Tail(format.Request)}, read("proceed"))
+	assert.Equal(t, []string{format.Head + stopEvent + "TypeError"}, read("stop"))
+	requireOneWholeAndOneStoppedRun(t, format, events)
+}
+
+func requireOneWholeAndOneStoppedRun(t *testing.T, format *fakemodel.Format, events *guardtest.Events) {
+	t.Helper()
+	guardtest.Await[lock.Denied](t, events) // the last event of the stopped run
+	var charges []int64
+	for _, e := range guardtest.Of[lock.Settled](events) {
+		charges = append(charges, e.Tokens)
+	}
+	require.Equal(t, []int64{format.Tokens, format.HeadTokens}, charges)
+	require.Empty(t, guardtest.Of[lock.Degraded](events))
+}
+
+// serveAllFeatures serves one chat under /api/. Each answer pauses after its head, until a POST
+// to /proceed or /stop. A stopped answer ends with stopEvent.
+func serveAllFeatures(t *testing.T, format *fakemodel.Format, stopEvent string) (url string, events *guardtest.Events) {
+	locks, err := redislock.New(redistest.Start(t).Client(), redislock.WithRestartGrace(0), redislock.WithTimeout(20*time.Second))
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = locks.Close() })
+	user, events := keyfuncs.Const("alice"), new(guardtest.Events)
+	limits := func(*http.Request) []quota.Limit { return []quota.Limit{quota.Tokens(1e6, time.Hour)} }
+	guard, err := middleware.NewGuard(locks, user,
+		middleware.WithJoin(join.New(locks)),
+		middleware.WithReplay(replay.New(locks, time.Hour)),
+		middleware.WithResume(resume.New(locks), user),
+		middleware.WithQuota(quota.New(locks, user, limits)),
+		middleware.WithInterrupt(20*time.Second),
+		middleware.WithObserver(events.Observe))
+	require.NoError(t, err)
+
+	proceed := make(chan struct{}, 1)
+	router := gin.New()
+	// By default, gzip skips clients that ask for an event stream.
+	router.Use(gin.RecoveryWithWriter(nil), gzip.Gzip(gzip.BestSpeed, gzip.WithCustomShouldCompressFn(func(c *gin.Context) bool {
+		return assert.Contains(t, c.GetHeader("Accept-Encoding"), "gzip")
+	})))
+	router.GET("/", func(c *gin.Context) { c.Data(http.StatusOK, "text/html", []byte("<script>"+browserScript+"</script>")) })
+	router.POST("/proceed", func(*gin.Context) { proceed <- struct{}{} })
+	router.POST("/stop", func(c *gin.Context) {
+		_, err := guard.Interrupt(c.Request.Context(), "alice")
+		assert.NoError(t, err)
+	})
+	router.GET("/api/*path", ginlock.Resume(guard))
+	router.POST("/api/*path", ginlock.Wrap(guard), func(c *gin.Context) {
+		request, _ := io.ReadAll(c.Request.Body)
+		c.Header("Content-Type", format.ContentType)
+		_, _ = c.Writer.WriteString(format.Head)
+		c.Writer.Flush()
+		select {
+		case <-proceed:
+			_, _ = c.Writer.WriteString(format.Tail(string(request)))
+		case <-c.Request.Context().Done():
+			_, _ = c.Writer.WriteString(stopEvent)
+			c.Writer.Flush()
+		case <-t.Context().Done():
+		}
+	})
+	return serveTest(t, router), events
+}
