@@ -25,6 +25,7 @@ import (
 )
 
 // This file contains the reqlock set-up. routes.go puts the guards on the routes.
+// Flags switch each feature here. A service without such flags can use preset.Chat.
 
 // userKey identifies the user. Each source has its own prefix, so a name in the
 // body cannot impersonate a name that a gateway put into the header.
@@ -70,8 +71,8 @@ func newInspector(locks lock.Locker) (http.Handler, error) {
 	return inspect.New(locks, inspect.Loopback, inspect.WithActions())
 }
 
-// newLockers returns the Locker that -locker selects, and the store for responses
-// and quotas. Call closeAll after the HTTP server has shut down.
+// newLockers returns the Locker that -locker selects, and the store for
+// quotas. Call closeAll after the HTTP server has shut down.
 func newLockers(rdb *redis.Client, c config, observe lock.Observer) (locks lock.Locker, store *redislock.Locker, closeAll func() error, err error) {
 	opts := []redislock.Option{redislock.WithObserver(observe), redislock.WithTimeout(c.redisTimeout)}
 	if c.locker == lockerQueue {
@@ -97,35 +98,44 @@ func newLockers(rdb *redis.Client, c config, observe lock.Observer) (locks lock.
 type guards struct {
 	plain     *middleware.Guard // for answers that stop when their client disconnects
 	resumable *middleware.Guard // for answers that continue
-	reader    *middleware.Guard // for the stream route
+	byPath    *middleware.Guard // for the stop and stream routes
 	resumeAll bool              // whether every streamed answer is resumable
 }
 
-// newGuards keeps responses, streams and quotas in store, or in memory if store is nil.
+// newGuards keeps responses and streams in the stores of locks.
 func newGuards(locks lock.Locker, store *redislock.Locker, c config, observe lock.Observer) (g guards, err error) {
 	g.resumeAll = c.resume
-	opts := guardOptions(locks, store, c, observe)
+	opts, err := guardOptions(locks, store, c, observe)
+	if err != nil {
+		return guards{}, err
+	}
+	streams, err := resume.For(locks)
+	if err != nil {
+		return guards{}, err
+	}
 	if g.plain, err = middleware.NewGuard(locks, sessionKey, opts...); err != nil {
 		return guards{}, err
 	}
 	opts = append(opts,
-		middleware.WithResume(resume.New(store), userKey),
+		middleware.WithResume(streams, userKey),
 		middleware.WithIgnoredHeaders(chatapi.ResumableHeader)) // Equal messages from two tabs have different IDs.
 	if g.resumable, err = middleware.NewGuard(locks, sessionKey, opts...); err != nil {
 		return guards{}, err
 	}
-	g.reader, err = middleware.NewGuard(locks, pathKey, opts...)
+	g.byPath, err = middleware.NewGuard(locks, pathKey, opts...)
 	return g, err
 }
 
 // guardOptions converts the flags to the options that all guards have.
-func guardOptions(locks lock.Locker, store *redislock.Locker, c config, observe lock.Observer) []middleware.Option {
-	// Only redislock joins requests across processes. With nil, join stays in this process.
-	queue, _ := locks.(*redislock.Locker)
+func guardOptions(locks lock.Locker, store *redislock.Locker, c config, observe lock.Observer) ([]middleware.Option, error) {
+	sharer, err := join.For(locks) // Only redislock joins requests across processes.
+	if err != nil {
+		return nil, err
+	}
 	opts := []middleware.Option{
 		middleware.WithObserver(observe),
 		middleware.WithOutageWait(c.outageWait),
-		middleware.WithJoin(join.New(queue)),
+		middleware.WithJoin(sharer),
 		middleware.WithDeny(func(w http.ResponseWriter, r *http.Request, d middleware.Denial) {
 			logReason(r, d.Reason)
 			if c.policy == policyReject && d.Reason == middleware.Busy {
@@ -148,18 +158,23 @@ func guardOptions(locks lock.Locker, store *redislock.Locker, c config, observe 
 	case fallbackOpen:
 		opts = append(opts, middleware.WithFallback(lock.Open))
 	}
-	switch {
-	case c.replayPrompts:
-		opts = append(opts, middleware.WithReplay(replay.New(store, c.replay, replay.WithUnkeyed(c.replay))))
-	case c.replay > 0:
-		opts = append(opts, middleware.WithReplay(replay.New(store, c.replay)))
+	if c.replay > 0 {
+		var replayOpts []replay.Option
+		if c.replayPrompts {
+			replayOpts = append(replayOpts, replay.WithUnkeyed(c.replay))
+		}
+		recorder, err := replay.For(locks, c.replay, replayOpts...)
+		if err != nil {
+			return nil, err
+		}
+		opts = append(opts, middleware.WithReplay(recorder))
 	}
 	if limits := c.limits.enabled(); len(limits) > 0 {
 		// A real service would look up the user's plan here.
 		plan := func(*http.Request) []quota.Limit { return limits }
 		opts = append(opts, middleware.WithQuota(quota.New(store, userKey, plan)))
 	}
-	return opts
+	return opts, nil
 }
 
 // enabled returns the limits whose flags are set.

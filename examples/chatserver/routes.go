@@ -3,7 +3,6 @@ package main
 import (
 	"bytes"
 	"encoding/json"
-	"errors"
 	"io"
 	"net/http"
 	"strings"
@@ -14,8 +13,6 @@ import (
 	"github.com/reqlock/reqlock/examples/chatserver/chatapi"
 	"github.com/reqlock/reqlock/examples/chatserver/page"
 	"github.com/reqlock/reqlock/ginlock"
-	"github.com/reqlock/reqlock/keyfuncs"
-	"github.com/reqlock/reqlock/middleware"
 )
 
 // A backend produces answers. It is the demo model or the upstream relay.
@@ -38,8 +35,8 @@ func newRouter(b backend, g guards, demo *page.Page, metrics, inspector http.Han
 
 	// Only this route is guarded. Stop and stream requests must not wait for the lock.
 	router.POST("/v1/chat/completions", validate(b), guardMessage(g), complete(b))
-	router.POST("/v1/sessions/:session/stop", stop(g.plain))
-	router.GET("/v1/sessions/:session/stream", ginlock.Resume(g.reader))
+	router.POST("/v1/sessions/:session/stop", decodeBody, ginlock.Stop(g.byPath))
+	router.GET("/v1/sessions/:session/stream", ginlock.Resume(g.byPath))
 	router.GET("/v1/models", gin.WrapF(b.Models))
 	router.GET("/healthz", func(c *gin.Context) { c.String(http.StatusOK, "ok\n") })
 	router.GET("/metrics", gin.WrapH(metrics))
@@ -103,34 +100,11 @@ func complete(b backend) gin.HandlerFunc {
 	}
 }
 
-// stop interrupts the running answer of a session, in whichever process it runs.
-// If no answer is running, the status is also 200, because the answer may have
-// finished a moment earlier.
-func stop(guard *middleware.Guard) gin.HandlerFunc {
-	return func(c *gin.Context) {
-		if _, apiErr := chatapi.ReadBody(c.Writer, c.Request); apiErr != nil {
-			chatapi.WriteError(c.Writer, apiErr)
-			return
-		}
-		r := ginlock.Request(c)
-		key, err := pathKey(r)
-		switch {
-		case errors.Is(err, keyfuncs.ErrMissing), errors.Is(err, keyfuncs.ErrMalformed):
-			chatapi.WriteError(c.Writer, &chatapi.Error{Status: http.StatusBadRequest, Message: "The session in the path is missing, or the user in the body is invalid.", Code: "no_key"})
-			return
-		case err != nil:
-			chatapi.WriteError(c.Writer, &chatapi.Error{Status: http.StatusInternalServerError, Message: "The session could not be determined.", Code: "key_failed"})
-			return
-		}
-		stopped, err := guard.Interrupt(r.Context(), key)
-		if err != nil {
-			c.Header("Retry-After", "1")
-			chatapi.WriteError(c.Writer, &chatapi.Error{Status: http.StatusServiceUnavailable, Message: "The lock service is unavailable, so the answer may still be running.", Code: "unavailable"})
-			return
-		}
-		chatapi.WriteJSON(c.Writer, http.StatusOK, struct {
-			Stopped bool `json:"stopped"`
-		}{stopped})
+// decodeBody decompresses the body of a stop request, which can name the user.
+func decodeBody(c *gin.Context) {
+	if _, apiErr := chatapi.ReadBody(c.Writer, c.Request); apiErr != nil {
+		chatapi.WriteError(c.Writer, apiErr)
+		c.Abort()
 	}
 }
 

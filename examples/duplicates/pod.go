@@ -13,10 +13,9 @@ import (
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
-	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/replay"
-	"github.com/reqlock/reqlock/middleware/resume"
 )
 
 // A setup is one way to protect the chat handler.
@@ -51,13 +50,13 @@ func lockAlone(mux *http.ServeMux, locks *redislock.Locker, chat http.Handler) e
 }
 
 func everythingOn(mux *http.ServeMux, locks *redislock.Locker, chat http.Handler) error {
-	guard, err := middleware.NewGuard(locks, userKey,
-		middleware.WithWait(userTimeout),
-		middleware.WithOutageWait(outageWait),
-		middleware.WithCaller(userKey),
-		middleware.WithJoin(join.New(locks)),
-		middleware.WithReplay(replay.New(locks, time.Hour, replay.WithUnkeyed(time.Minute))),
-		middleware.WithResume(resume.New(locks), userKey))
+	// Some of the simulated clients retry without an Idempotency-Key.
+	recorder, err := replay.For(locks, time.Hour, replay.WithUnkeyed(time.Minute))
+	if err != nil {
+		return err
+	}
+	guard, err := preset.Chat(locks, preset.ChatConfig{User: userKey, Session: keyfuncs.Const("chat")},
+		middleware.WithWait(userTimeout), middleware.WithReplay(recorder))
 	if err != nil {
 		return err
 	}

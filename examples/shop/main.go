@@ -16,7 +16,7 @@ import (
 	"github.com/gin-gonic/gin"
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"github.com/reqlock/reqlock/internal/pgserver"
+	"github.com/reqlock/reqlock/examples/tempdb"
 	"github.com/reqlock/reqlock/middleware/pglock"
 )
 
@@ -57,15 +57,12 @@ func main() {
 func run(ctx context.Context, c config, out io.Writer) error {
 	if c.db == "" {
 		fmt.Fprintln(out, "Starting a temporary PostgreSQL.")
-		server, err := pgserver.New()
+		url, stop, err := tempdb.Start()
 		if err != nil {
 			return fmt.Errorf("%w\nTo use an existing server, pass -db postgres://user:password@host/database", err)
 		}
-		defer server.Close()
-		if err := server.Start(); err != nil {
-			return err
-		}
-		c.db = server.URL("postgres")
+		defer stop()
+		c.db = url
 	}
 	pool, err := pgxpool.New(ctx, c.db)
 	if err != nil {

@@ -52,16 +52,12 @@ func (p *pod) routes(s *shop) (http.Handler, error) {
 			return nil, err
 		}
 		p.closers = append(p.closers, func() { _ = locks.Close() })
-		store, err := pglock.NewStore(s.pool, pglock.WithSchema(schema))
+		// preset.Payments does not fit, because the shop has no login and its Idempotency-Key is optional.
+		recorder, err := replay.For(locks, 24*time.Hour, replay.WithTransactions())
 		if err != nil {
 			return nil, err
 		}
-		p.closers = append(p.closers, func() { _ = store.Close() })
-
-		options := []middleware.Option{
-			middleware.WithWait(10 * time.Second),
-			middleware.WithReplay(replay.NewWithStore(store, 24*time.Hour, replay.WithTransactions())),
-		}
+		options := []middleware.Option{middleware.WithWait(10 * time.Second), middleware.WithReplay(recorder)}
 		items.Use(ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("item"), ginlock.Value("id")), options...))
 		orders.Use(ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("order"), ginlock.Value("id")), options...))
 	}

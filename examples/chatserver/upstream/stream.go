@@ -1,35 +1,116 @@
 package upstream
 
 import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
 	"io"
 	"log/slog"
+	"maps"
 	"net/http"
+	"slices"
+
+	"github.com/tidwall/gjson"
 
 	"github.com/reqlock/reqlock/examples/chatserver/chatapi"
-	"github.com/reqlock/reqlock/internal/modelapi"
 )
 
-// relayStream forwards each event as it arrives. The answer is complete if the
-// upstream sends [DONE], or ends the stream cleanly after every choice has a
-// finish_reason. After any other end, relayStream aborts the response.
+const (
+	maxEvent   = 32 << 20 // large enough for a generated image
+	maxChoices = 4096
+)
+
+var errEventTooLarge = errors.New("an event is too large")
+
+// relayStream forwards each event as it arrives, and aborts the response if the answer is incomplete.
 func relayStream(w http.ResponseWriter, r *http.Request, body io.Reader) {
 	out := chatapi.StartStream(w)
-	events := modelapi.NewRelay(out)
-	var err error
-	for buf := make([]byte, 4<<10); err == nil && !events.Done(); {
-		var n int
-		n, err = body.Read(buf)
-		// A write error does not end the relay, because a retry may still need
-		// the answer. Otherwise the guard cancels the request's context.
-		_, _ = events.Write(buf[:n])
+	if err := copyEvents(out, body); err != nil {
+		if r.Context().Err() == nil {
+			slog.Error("upstream stream ended before the answer was complete", "err", err)
+		}
+		out.Abort(r.Context())
 	}
-	if result := events.End(); events.Done() || err == io.EOF && result.Known && result.Complete {
-		_ = events.Release()
+}
+
+// copyEvents copies only whole events, so that an error event can follow. It returns nil if the
+// upstream sends [DONE], or ends the stream cleanly after every choice has a finish_reason.
+//
+// It ignores write errors, because a retry may still need the answer. Otherwise the guard cancels
+// the request's context.
+func copyEvents(out io.Writer, body io.Reader) error {
+	answer := progress{finished: make(map[int64]bool)}
+	var event, data []byte
+	lines := bufio.NewScanner(body)
+	lines.Buffer(nil, maxEvent)
+	lines.Split(scanRawLines)
+	for lines.Scan() {
+		if event = append(event, lines.Bytes()...); len(event) > maxEvent {
+			return errEventTooLarge
+		}
+		line := bytes.TrimRight(lines.Bytes(), "\r\n")
+		if value, ok := bytes.CutPrefix(line, []byte("data:")); ok {
+			data = append(data, value...)
+		}
+		keepAlive := event[0] == ':' && len(line) < len(event)
+		if len(line) == 0 || keepAlive {
+			_, _ = out.Write(event)
+			if answer.add(data); answer.done {
+				return nil
+			}
+			event, data = event[:0], data[:0]
+		}
+	}
+	// The last event counts even if its empty line is missing.
+	if answer.add(data); !answer.done && (lines.Err() != nil || !answer.allFinished()) {
+		return cmp.Or(lines.Err(), io.ErrUnexpectedEOF)
+	}
+	_, _ = out.Write(event)
+	return nil
+}
+
+// scanRawLines is a [bufio.SplitFunc] that keeps the end of each line: LF, CR or CRLF.
+func scanRawLines(p []byte, atEOF bool) (n int, line []byte, err error) {
+	switch i := bytes.IndexAny(p, "\r\n"); {
+	case i >= 0 && bytes.HasPrefix(p[i:], []byte("\r\n")):
+		n = i + 2
+	case i >= 0 && (p[i] == '\n' || i+1 < len(p)):
+		n = i + 1
+	case atEOF && len(p) > 0:
+		n = len(p)
+	default:
+		return 0, nil, nil
+	}
+	return n, p[:n], nil
+}
+
+// progress is the state of an answer after the events so far.
+type progress struct {
+	done      bool           // [DONE] has arrived
+	failed    bool           // an event has reported an error
+	truncated bool           // the latest data is not valid JSON
+	finished  map[int64]bool // by the index of the choice
+}
+
+// add applies the data of one event.
+func (p *progress) add(data []byte) {
+	text := string(bytes.TrimSpace(data))
+	if text == "" {
 		return
 	}
-	if r.Context().Err() == nil {
-		slog.Error("upstream stream ended before the answer was complete", "err", err)
+	p.done, p.truncated = text == "[DONE]", !json.Valid(data)
+	p.failed = p.failed || gjson.Get(text, "error").String() != ""
+	for _, choice := range gjson.Get(text, "choices").Array() {
+		index, reason := choice.Get("index").Int(), choice.Get("finish_reason").Str
+		p.failed = p.failed || reason == "error"
+		if index >= 0 && index < maxChoices {
+			p.finished[index] = p.finished[index] || reason != ""
+		}
 	}
-	_ = events.Discard()
-	out.Abort(r.Context())
+}
+
+func (p *progress) allFinished() bool {
+	return !p.failed && !p.truncated && len(p.finished) > 0 && !slices.Contains(slices.Collect(maps.Values(p.finished)), false)
 }
