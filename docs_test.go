@@ -20,7 +20,7 @@ var (
 )
 
 // sources match the files that compile the Go code of the documentation.
-var sources = []string{"*_test.go", "examples/*/main.go", "internal/e2e/*/docs_test.go"}
+var sources = []string{"*_test.go", "examples/*/main.go", "internal/e2e/*/docs_test.go", "internal/e2e/guides/*/*.go"}
 
 // TestDocs checks that all Go code in the documentation is compiled, and that all links resolve.
 func TestDocs(t *testing.T) {
@@ -29,7 +29,7 @@ func TestDocs(t *testing.T) {
 		source := read(t, file)
 		compiled += "\n" + source + strings.ReplaceAll(source, "\n\t", "\n") // whole declarations and function bodies
 	}
-	pages := glob(t, "*.md", "docs/*.md", "examples/*/*.md")
+	pages := glob(t, "*.md", "docs/*.md", "docs/guides/*.md", "examples/*/*.md")
 	require.NotEmpty(t, pages)
 	for _, page := range pages {
 		text := read(t, page)

@@ -1,0 +1,106 @@
+// Package guides_test runs the programs of docs/guides as a reader does: it copies each program
+// from its page into a new module, and starts two pods.
+package guides_test
+
+import (
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/proctest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+)
+
+func read(t *testing.T, path string) string {
+	t.Helper()
+	text, err := os.ReadFile(path)
+	require.NoError(t, err)
+	return string(text)
+}
+
+// firstBlock returns the first code block of a guide in the given language.
+func firstBlock(t *testing.T, guide, language string) string {
+	t.Helper()
+	block := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(read(t, "../../../docs/guides/"+guide))
+	require.NotNil(t, block)
+	return block[1]
+}
+
+// build compiles source in a new module. That module requires the same versions as this one, so
+// the test needs no network.
+func build(t *testing.T, source string) string {
+	t.Helper()
+	root, err := filepath.Abs("../../..")
+	require.NoError(t, err)
+	dir := t.TempDir()
+	for name, text := range map[string]string{"main.go": source, "go.mod": read(t, "../go.mod"), "go.sum": read(t, "../go.sum")} {
+		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
+	}
+	for _, args := range [][]string{
+		{"-C", dir, "mod", "edit", "-module=guide", "-replace=github.com/reqlock/reqlock=" + root},
+		{"-C", dir, "build"},
+	} {
+		out, err := exec.Command("go", args...).CombinedOutput()
+		require.NoError(t, err, "%s", out)
+	}
+	return filepath.Join(dir, "guide")
+}
+
+type pod struct {
+	*proctest.Process
+	addr string
+}
+
+func startPod(t *testing.T, binary string, env ...string) pod {
+	t.Helper()
+	addr, cmd := redistest.FreeAddr(t), exec.Command(binary)
+	cmd.Env = append(env, "ADDR="+addr)
+	p := pod{proctest.Start(t, cmd), addr}
+	p.WaitFor("serving on")
+	require.Eventually(t, func() bool {
+		conn, err := net.Dial("tcp", addr)
+		return err == nil && conn.Close() == nil
+	}, 20*time.Second, 10*time.Millisecond)
+	return p
+}
+
+// send sends a request to a route such as "GET /path". header lists names and values.
+func (p pod) send(t *testing.T, user, route, body string, header ...string) *http.Response {
+	t.Helper()
+	method, path, _ := strings.Cut(route, " ")
+	r, err := http.NewRequestWithContext(t.Context(), method, "http://"+p.addr+path, strings.NewReader(body))
+	require.NoError(t, err)
+	r.Header.Set("Authorization", "Bearer "+user+"-token")
+	for i := 0; i < len(header); i += 2 {
+		r.Header.Set(header[i], header[i+1])
+	}
+	resp, err := (&http.Client{Timeout: time.Minute}).Do(r)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = resp.Body.Close() })
+	return resp
+}
+
+// shutDown also checks that the pod has logged no warning.
+func (p pod) shutDown(t *testing.T) {
+	t.Helper()
+	p.Terminate()
+	assert.Zero(t, p.ExitCode())
+	assert.NotRegexp(t, "WARN|ERROR|panic", p.Output())
+}
+
+func bodyOf(t *testing.T, resp *http.Response) string {
+	t.Helper()
+	body, err := io.ReadAll(resp.Body)
+	require.NoError(t, err)
+	return string(body)
+}
