@@ -145,23 +145,3 @@ func (req *request) supervise(ctx context.Context, lease lock.Lease) lock.Lease 
 	req.watchStalls()
 	return lease
 }
-
-// release undoes acquire.
-func (req *request) release(out *outcome) {
-	req.stalls.stop()
-	if req.limit != nil {
-		req.limit.awaitReport()
-		defer req.limit.end() // after Release, so that the cause is ErrReleased
-	}
-	if req.unwatchRun != nil {
-		req.unwatchRun() // before Release, which cancels the context
-	}
-	if req.lease == nil {
-		return
-	}
-	ctx, hold := context.WithoutCancel(req.r.Context()), req.elapsed()-req.acquired
-	req.guard.holds.end(req.key, hold)
-	err := req.releaseAfterStore(ctx)
-	req.noteResult(out)
-	req.observe(ctx, lock.Released{Key: req.key, Fence: req.lease.Fence(), Hold: hold, Err: err})
-}

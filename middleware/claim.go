@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/degrade"
@@ -69,32 +68,4 @@ func (req *request) store(out *outcome) {
 	if req.outer != nil && req.entry.detach > 0 && req.cause == context.Canceled {
 		req.guard.problems.Report(req.ctx, innerDisconnect, nil)
 	}
-}
-
-// maxPendingHold limits the time for which a key stays held for a pending record. Without a
-// limit, an outage of only the record store would also block the requests that need no record.
-const maxPendingHold = 30 * time.Second
-
-var errReleasePending = fmt.Errorf("middleware: %w: the key will be released when the response is stored", lock.ErrUnavailable)
-
-// releaseAfterStore releases the lease. If the record is still being written in the background,
-// the release follows that write. Otherwise a retry would find a claim without a holder, and
-// would be rejected as OutcomeUnknown.
-func (req *request) releaseAfterStore(ctx context.Context) error {
-	lease, stored := req.lease, req.scope.pendingRecord.Load()
-	if stored == nil {
-		return lease.Release(ctx)
-	}
-	if paired, ok := lease.(*pairedLease); ok {
-		paired.releaseSecondary(ctx) // the fallback must serve the key during the outage
-	}
-	limit := time.AfterFunc(maxPendingHold, stored.Fire)
-	release := func() error {
-		limit.Stop()
-		return lease.Release(ctx)
-	}
-	if !stored.Then(func() { _ = release() }) { // after a failure, the TTL frees the key
-		return release()
-	}
-	return errReleasePending
 }

@@ -54,7 +54,7 @@ func (req *request) join() outcome {
 		case denied != nil && denied.Reason == Busy && time.Now().Before(deadline):
 			continue // the leader's wait has ended, but this request has time left
 		case errors.Is(err, ErrNotStarted) && req.outageWait.AfterContention(req.r.Context()),
-			!errors.Is(err, ErrBrokenOff) && req.outageWait.Again(req.r.Context(), outage.Follow, err):
+			errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, ErrBrokenOff) && req.outageWait.Again(req.r.Context(), outage.Acquire, err):
 			// An outage delays the leader. Running alone would repeat the leader's work.
 			deadline = time.Now().Add(o.Wait)
 			call.Until = time.Now().Add(max(o.Wait, maxTry))

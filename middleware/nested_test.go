@@ -94,7 +94,7 @@ func TestNestedGuardOfAnotherLockerAcquires(t *testing.T) {
 
 // The inner guard tells of nothing, and estimates nothing from it; the handler
 // has the outer lease and the whole body.
-func TestNestedGuardIsSilent(t *testing.T) {
+func TestNestedGuardReportsNoLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var outside, inside guardtest.Events
 		locks := memlock.New()
@@ -114,7 +114,8 @@ func TestNestedGuardIsSilent(t *testing.T) {
 			time.Sleep(time.Minute)
 		}, outer, inner).ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(text)))
 		require.Equal(t, http.StatusOK, w.Code)
-		require.Empty(t, inside.All())
+		require.Equal(t, "guard/nested_guard", inside.Problems(), "WithWait has no effect")
+		require.Len(t, inside.All(), 2, "no event besides that warning and its count")
 		require.Len(t, outside.All(), 2)
 
 		held := hold(t, locks)

@@ -1,6 +1,7 @@
 package middleware_test
 
 import (
+	"context"
 	"net/http"
 	"net/http/httptest"
 	"testing"
@@ -9,11 +10,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 // internal/e2e/stalls tests the option with real stores and all features.
@@ -70,5 +73,39 @@ func TestOutageWaitBoundsTheWaitingRequests(t *testing.T) {
 		}
 		synctest.Wait()
 		require.Len(t, ended, extra)
+	})
+}
+
+// A stallingLocker grants keys, but needs a whole timeout to release them.
+type stallingLocker struct{ lock.Locker }
+
+func (l stallingLocker) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
+	lease, err := l.Locker.Acquire(ctx, key, o)
+	return stallingLease{lease}, err
+}
+
+type stallingLease struct{ lock.Lease }
+
+func (l stallingLease) Release(ctx context.Context) error {
+	time.Sleep(750 * time.Millisecond)
+	return l.Lease.Release(ctx)
+}
+
+type stallingRecorder struct{ middleware.Recorder }
+
+func (stallingRecorder) Claim(http.ResponseWriter, *http.Request, middleware.Entry, uint64) (middleware.Claim, error) {
+	time.Sleep(750 * time.Millisecond)
+	return nil, lock.ErrUnavailable
+}
+
+func TestOutageUnderTheLockCostsOneTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks, start := memlock.New(), time.Now()
+		guard := httplock.New(stallingLocker{locks}, keyfuncs.Path, middleware.WithReplay(stallingRecorder{replay.New(nil, time.Hour)}))
+		require.Equal(t, http.StatusServiceUnavailable, postKeyed(t.Context(), guard(http.NotFoundHandler()), "k").Code)
+		require.Less(t, time.Since(start), time.Second)
+		lease, err := locks.Acquire(t.Context(), "/", lock.Options{Wait: time.Second})
+		require.NoError(t, err, "the key is still released")
+		require.NoError(t, lease.Release(t.Context()))
 	})
 }

@@ -85,7 +85,7 @@ func (req *request) resume() outcome {
 
 var notLogged = degrade.Problem{
 	Feature: degrade.Resume, Cause: "store_unavailable",
-	Message: "a stream started during an outage, so clients cannot resume it: use WithOutageWait for short outages",
+	Message: "the log of a stream could not be opened, so clients cannot resume it: check the store, and close it only after the server",
 }
 
 // openLog starts the log and lets the handler survive a disconnect. An outage does not reject
@@ -104,9 +104,7 @@ func (req *request) openLog(ctx context.Context) error {
 			run.StopPacing()
 		}
 	}
-	log, err := outage.Retry(req.ctx, req.outageWait, outage.OpenLog, func() (StreamLog, error) {
-		return req.guard.resumer.Open(req.ctx, s.Stream)
-	})
+	log, err := req.guard.resumer.Open(req.ctx, s.Stream)
 	if err != nil {
 		if req.ctx.Err() != nil {
 			return denyCancelled(req.ctx)

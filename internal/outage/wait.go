@@ -19,11 +19,9 @@ type Stage int
 // The stages that call a store before the handler runs.
 const (
 	LookUp Stage = iota
-	Follow
 	Acquire
 	Claim
 	Reserve
-	OpenLog
 	ReadLog
 	stages
 )
