@@ -181,7 +181,7 @@ func TestClusterSlotMigration(t *testing.T) {
 // as long as a call takes; who holds keeps the lease.
 func TestClusterSlotOnItsWay(t *testing.T) {
 	t.Parallel()
-	const ttl = 3 * time.Second
+	const ttl = 5 * time.Second
 	cluster := redistest.StartCluster(t)
 	pods := clusterPods(t, cluster, 2)
 	masters := cluster.Masters()
@@ -192,7 +192,7 @@ func TestClusterSlotOnItsWay(t *testing.T) {
 	_, err := pods[1].Acquire(t.Context(), key, lock.Options{Wait: patience})
 	requireUnavailable(t, err, time.Since(start))
 	require.Regexp(t, "TRYAGAIN|ASK ", err.Error()) // ASK on Redis 6.2
-	pause(ttl / 2)
+	pause(ttl / 3)
 	require.NoError(t, lease.Context().Err())
 	waiter := acquireKeyLater(t.Context(), pods[1], key, lock.Options{Wait: patience})
 	finish()

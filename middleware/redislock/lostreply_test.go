@@ -14,6 +14,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
 const longTTL = time.Minute // longer than any test: it frees nothing
@@ -78,8 +79,7 @@ func TestAcquireThatArrivesAfterABusyAnswer(t *testing.T) {
 		slow := redistest.NewProxy(t, server.Addr())
 		var direct atomic.Bool
 		client := redis.NewClient(&redis.Options{
-			PoolSize:    1,
-			ReadTimeout: 150 * time.Millisecond,
+			PoolSize: 1,
 			Dialer: func(ctx context.Context, network, _ string) (net.Conn, error) {
 				addr := slow.Addr()
 				if direct.Load() {
@@ -90,7 +90,7 @@ func TestAcquireThatArrivesAfterABusyAnswer(t *testing.T) {
 		})
 		t.Cleanup(func() { _ = client.Close() })
 		peer := open(t, server.Client())
-		l := open(t, client, defaultTimeout)
+		l := open(t, client, redislock.WithTimeout(2*time.Second))
 		require.NoError(t, acquire(t, l, "warm", lock.Options{}).Release(t.Context()))
 
 		held := acquire(t, peer, "key", lock.Options{TTL: longTTL})

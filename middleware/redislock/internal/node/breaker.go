@@ -73,7 +73,7 @@ func (b *Breaker) RecordFailure(start time.Time, err error) {
 	b.reason = err
 	b.mu.Unlock()
 	b.Open.Set(true)
-	b.startProbing()
+	b.probeSoon()
 }
 
 // serverResponds sends a probe, and reports whether any reply arrives within d.
@@ -82,7 +82,7 @@ func (b *Breaker) serverResponds(d time.Duration) bool {
 		return false
 	}
 	before := b.lastReply.Load()
-	b.startProbing()
+	b.probeSoon()
 	return async.Poll(b.ctx, d, func() bool { return b.lastReply.Load() != before })
 }
 
@@ -107,11 +107,26 @@ func (b *Breaker) silentSince(start time.Time) bool {
 func (b *Breaker) startProbing() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.probing {
-		async.TrySend(b.probeNow, struct{}{})
-	} else {
-		b.probing = b.running.Go(b.probeLoop)
+	b.probing = b.probing || b.running.Go(b.probeLoop)
+}
+
+// probeSoon is startProbing, but also ends the pause of a running loop.
+func (b *Breaker) probeSoon() {
+	async.TrySend(b.probeNow, struct{}{})
+	b.startProbing()
+}
+
+// reset closes the open breaker. The next probe must wait for its pause. On a slow link
+// it could otherwise time out, and open the breaker again, before any call has a reply.
+func (b *Breaker) reset() {
+	if b.beforeClose != nil {
+		b.beforeClose()
 	}
+	select {
+	case <-b.probeNow:
+	default:
+	}
+	b.Open.Set(false)
 }
 
 // probeLoop probes often while the breaker is open. It then continues at growing
@@ -123,10 +138,9 @@ func (b *Breaker) probeLoop() {
 		switch err := b.probe(); {
 		case err == nil || !b.silentSince(start):
 			b.setOutage(false)
-			if b.Open.IsSet() && b.beforeClose != nil {
-				b.beforeClose()
+			if b.Open.IsSet() {
+				b.reset()
 			}
-			b.Open.Set(false)
 		case b.Open.IsSet():
 			b.setOutage(true)
 		default:
