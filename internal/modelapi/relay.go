@@ -25,9 +25,6 @@ type Relay struct {
 	dropped  bool // the previous event was dropped
 }
 
-// NewRelay returns a Relay that forwards to dst.
-func NewRelay(dst io.Writer) *Relay { return &Relay{Stream: new(Stream), dst: dst} }
-
 // Write reads p and forwards the events that p completes. After an error of the destination,
 // Write returns that error but still reads p, because p can contain the usage.
 func (r *Relay) Write(p []byte) (int, error) {
@@ -50,16 +47,6 @@ func (r *Relay) Release() error {
 	r.ready = len(r.buf)
 	r.forward()
 	return r.err
-}
-
-// Discard drops the unfinished event, so that the caller can send an event of its own. If a part
-// of the event has been forwarded, Discard terminates the event instead.
-func (r *Relay) Discard() error {
-	r.buf = r.buf[:0]
-	if r.oversize {
-		r.buf = append(r.buf, "\n\n"...)
-	}
-	return r.Release()
 }
 
 func (r *Relay) add(kind sse.Kind, raw []byte) {

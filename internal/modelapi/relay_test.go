@@ -5,8 +5,6 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/reqlock/reqlock/internal/modelapi"
 )
 
 func TestHideUsage(t *testing.T) {
@@ -49,26 +47,12 @@ func TestHideUsage(t *testing.T) {
 }
 
 func TestRelayForwardsEachEventWhenItEnds(t *testing.T) {
-	var sent strings.Builder
-	relay := modelapi.NewRelay(&sent)
-	for _, event := range []string{": ping\n", hi, stop, used, done} {
-		require.False(t, relay.Done())
-		sent.Reset()
-		write(t, relay, event[:len(event)-1])
-		require.Empty(t, sent.String())
-		write(t, relay, "\n")
-		require.Equal(t, event, sent.String())
-	}
-	require.True(t, relay.Done())
-}
-
-func TestRelayDiscardsAnUnfinishedEvent(t *testing.T) {
-	large := "data: " + strings.Repeat("x", 100<<10)
-	for unfinished, want := range map[string]string{used[:40]: "", large: large + "\n\n"} {
-		var sent strings.Builder
-		relay := modelapi.NewRelay(&sent)
-		write(t, relay, hi+unfinished)
-		require.NoError(t, relay.Discard())
-		require.Equal(t, hi+want, sent.String())
+	c, w, _ := stream(t, true)
+	for _, event := range []string{": ping\n", hi, stop, done} {
+		before := c.body.String()
+		write(t, w, event[:len(event)-1])
+		require.Equal(t, before, c.body.String())
+		write(t, w, "\n")
+		require.Equal(t, before+event, c.body.String())
 	}
 }

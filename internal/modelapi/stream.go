@@ -48,9 +48,6 @@ func (s *Stream) identify(p []byte) bool {
 // isEmpty reports whether the stream has had nothing except comments so far.
 func (s *Stream) isEmpty() bool { return !s.hasEvents && !s.parser.InEvent() }
 
-// Done reports whether the API's end marker, such as [DONE], has arrived.
-func (s *Stream) Done() bool { return s.decoder.done }
-
 // End ends the stream. The last event counts even if its empty line is missing.
 func (s *Stream) End() Result {
 	d := &s.decoder
