@@ -10,19 +10,16 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gin-gonic/gin"
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
-	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
@@ -75,74 +72,14 @@ func interruptLastEvent(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func stopRoute(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func, chat http.HandlerFunc) error {
+func _(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func, chat http.HandlerFunc) error {
 	g, err := middleware.NewGuard(locks, key, middleware.WithInterrupt(5*time.Second))
 	if err != nil {
 		return err
 	}
 	mux.Handle("POST /sessions/{session}/messages", httplock.Wrap(g)(chat))
-	mux.HandleFunc("POST /sessions/{session}/stop", func(w http.ResponseWriter, r *http.Request) {
-		k, err := key(r)
-		if err != nil {
-			http.Error(w, "missing user or session", http.StatusBadRequest)
-			return
-		}
-		stopped, err := g.Interrupt(r.Context(), k)
-		if err != nil {
-			http.Error(w, "try again", http.StatusServiceUnavailable)
-			return
-		}
-		fmt.Fprintf(w, `{"stopped":%t}`, stopped) // false if no request held the key
-	})
+	mux.HandleFunc("POST /sessions/{session}/stop", g.Stop) // in gin: ginlock.Stop(g)
 	return nil
-}
-
-func stopRouteInGin(router *gin.Engine, locks lock.Locker, authenticate, chat gin.HandlerFunc) error {
-	key := keyfuncs.Join(ginlock.Value("user"), keyfuncs.PathValue("session"))
-	g, err := middleware.NewGuard(locks, key, middleware.WithInterrupt(5*time.Second))
-	if err != nil {
-		return err
-	}
-	chats := router.Group("/sessions/:session", authenticate)
-	chats.POST("/messages", ginlock.Wrap(g), chat)
-	chats.POST("/stop", func(c *gin.Context) {
-		k, err := key(ginlock.Request(c))
-		if err != nil {
-			c.JSON(http.StatusBadRequest, gin.H{"error": "missing user or session"})
-			return
-		}
-		stopped, err := g.Interrupt(c.Request.Context(), k)
-		if err != nil {
-			c.JSON(http.StatusServiceUnavailable, gin.H{"error": "try again"})
-			return
-		}
-		c.JSON(http.StatusOK, gin.H{"stopped": stopped})
-	})
-	return nil
-}
-
-func TestDocumentedStopRoutes(t *testing.T) {
-	gin.SetMode(gin.TestMode)
-	started := make(chan struct{})
-	chat := func(_ http.ResponseWriter, r *http.Request) { started <- struct{}{}; <-r.Context().Done() }
-	mux, router := http.NewServeMux(), gin.New()
-	require.NoError(t, stopRoute(mux, memlock.New(), keyfuncs.PathValue("session"), chat))
-	require.NoError(t, stopRouteInGin(router, memlock.New(), func(c *gin.Context) { c.Set("user", "u1") }, gin.WrapF(chat)))
-	for name, service := range map[string]http.Handler{"net/http": mux, "gin": router} {
-		t.Run(name, func(t *testing.T) {
-			post := func(path string) *httptest.ResponseRecorder {
-				w := httptest.NewRecorder()
-				service.ServeHTTP(w, httptest.NewRequest(http.MethodPost, path, nil))
-				return w
-			}
-			status := make(chan int)
-			go func() { status <- post("/sessions/s1/messages").Code }()
-			<-started
-			assert.Equal(t, `{"stopped":true}`, post("/sessions/s1/stop").Body.String())
-			assert.Equal(t, http.StatusConflict, <-status)
-			assert.Equal(t, `{"stopped":false}`, post("/sessions/s1/stop").Body.String())
-		})
-	}
 }
 
 func extendWriteDeadline(w http.ResponseWriter) error {

@@ -14,41 +14,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/ginlock"
-	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
-	"github.com/reqlock/reqlock/keyfuncs"
-	"github.com/reqlock/reqlock/middleware"
-	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
-	"github.com/reqlock/reqlock/middleware/quota"
-	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
-	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// This file compiles the code of docs/lockers.md and docs/migration.md.
+// This file compiles the code of docs/migration.md.
 
-var _ = []any{redsynclockWithStore, lockInBackgroundJob}
-
-func redsynclockWithStore(rdb *redis.Client, key, user keyfuncs.Func, limits func(*http.Request) []quota.Limit, server *http.Server) error {
-	locks, err := redsynclock.New(rdb)
-	if err != nil {
-		return err
-	}
-	defer locks.Close()
-	store, err := redislock.New(rdb) // stores responses and budgets; takes no locks
-	if err != nil {
-		return err
-	}
-	defer store.Close()
-
-	guard := httplock.New(locks, key,
-		middleware.WithReplay(replay.New(store, 24*time.Hour)),
-		middleware.WithQuota(quota.New(store, user, limits)),
-		middleware.WithJoin(join.New(nil)))
-	server.Handler = guard(server.Handler)
-	return server.ListenAndServe()
-}
+var _ = lockInBackgroundJob
 
 func lockInBackgroundJob(ctx context.Context, locks lock.Locker, work func(context.Context) error) error {
 	lease, err := locks.Acquire(ctx, "order:42", lock.Options{Wait: 5 * time.Second})

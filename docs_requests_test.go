@@ -16,7 +16,7 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
-	"github.com/reqlock/reqlock/middleware/redislock"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
@@ -27,16 +27,22 @@ func docsKeys(authenticatedUser func(*http.Request) string) (_, _, _ keyfuncs.Fu
 	return user, cart, chat
 }
 
-func docsJoin(locks *redislock.Locker, key, user keyfuncs.Func) func(http.Handler) http.Handler {
-	sharer := join.New(locks) // join.New(nil) shares only within one pod
+func docsJoin(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) http.Handler, error) {
+	sharer, err := join.For(locks) // only redislock shares between pods
+	if err != nil {
+		return nil, err
+	}
 	guard := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user))
-	return guard
+	return guard, nil
 }
 
-func docsReplay(locks *redislock.Locker, key, user keyfuncs.Func) func(http.Handler) http.Handler {
-	recorder := replay.New(locks, 24*time.Hour) // with nil instead of locks, records stay in the pod
+func docsReplay(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) http.Handler, error) {
+	recorder, err := replay.For(locks, 24*time.Hour)
+	if err != nil {
+		return nil, err
+	}
 	guard := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user))
-	return guard
+	return guard, nil
 }
 
 // TestRequestDocs runs the code of keys.md, duplicates.md and retries.md.
@@ -47,6 +53,10 @@ func TestRequestDocs(t *testing.T) {
 	ignored := middleware.WithIgnoredHeaders("X-Edge-Timing")
 	_, err := middleware.NewGuard(locks, chat, caller, ignored)
 	require.NoError(t, err)
+	joined, err := docsJoin(locks, cart, user)
+	require.NoError(t, err)
+	recorded, err := docsReplay(locks, cart, user)
+	require.NoError(t, err)
 
 	pay := func(guard func(http.Handler) http.Handler, token string) http.Header {
 		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/pay", strings.NewReader(`{"amount":5}`))
@@ -55,7 +65,7 @@ func TestRequestDocs(t *testing.T) {
 		require.Equal(t, "paid", w.Body.String())
 		return w.Header()
 	}
-	require.Equal(t, "leader", pay(docsJoin(locks, cart, user), "old").Get("X-Reqlock"))
-	require.Empty(t, pay(docsReplay(locks, cart, user), "old").Get("Idempotency-Replayed"))
-	require.Equal(t, "true", pay(docsReplay(locks, cart, user), "refreshed").Get("Idempotency-Replayed"))
+	require.Equal(t, "leader", pay(joined, "old").Get("X-Reqlock"))
+	require.Empty(t, pay(recorded, "old").Get("Idempotency-Replayed"))
+	require.Equal(t, "true", pay(recorded, "refreshed").Get("Idempotency-Replayed"))
 }

@@ -7,11 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/gin-gonic/gin"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
@@ -23,7 +21,10 @@ import (
 
 func resumeRoutes(mux *http.ServeMux, locks *redislock.Locker, user keyfuncs.Func, chat http.HandlerFunc) error {
 	key := keyfuncs.Join(user, keyfuncs.PathValue("chat"))
-	streams := resume.New(locks) // resume.New(nil) keeps streams in the memory of one pod
+	streams, err := resume.For(locks)
+	if err != nil {
+		return err
+	}
 	g, err := middleware.NewGuard(locks, key, middleware.WithResume(streams, user))
 	if err != nil {
 		return err
@@ -31,12 +32,6 @@ func resumeRoutes(mux *http.ServeMux, locks *redislock.Locker, user keyfuncs.Fun
 	mux.Handle("POST /chats/{chat}", httplock.Wrap(g)(chat))
 	mux.HandleFunc("GET /chats/{chat}/stream", g.Resume)
 	return nil
-}
-
-func _(router *gin.Engine, g *middleware.Guard, authenticate, chat gin.HandlerFunc) {
-	chats := router.Group("/chats/:chat", authenticate)
-	chats.POST("", ginlock.Wrap(g), chat)
-	chats.GET("/stream", ginlock.Resume(g))
 }
 
 func TestDocumentedResumeRoutes(t *testing.T) {

@@ -16,14 +16,11 @@ import (
 
 // These functions compile the code in docs/transactions.md.
 
-func _(pool *pgxpool.Pool, locks *pglock.Locker, mux *http.ServeMux, payHandler http.Handler) error {
-	store, err := pglock.NewStore(pool)
+func _(locks *pglock.Locker, mux *http.ServeMux, payHandler http.Handler) error {
+	recorder, err := replay.For(locks, 24*time.Hour, replay.WithTransactions())
 	if err != nil {
 		return err
 	}
-	defer store.Close()
-
-	recorder := replay.NewWithStore(store, 24*time.Hour, replay.WithTransactions())
 	guard := httplock.New(locks, keyfuncs.PathValue("order"), middleware.WithReplay(recorder))
 	mux.Handle("POST /orders/{order}/pay", guard(payHandler))
 	return nil

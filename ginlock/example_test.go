@@ -2,6 +2,7 @@ package ginlock_test
 
 import (
 	"fmt"
+	"log"
 	"net/http"
 	"net/http/httptest"
 	"time"
@@ -19,7 +20,7 @@ import (
 func ExampleNew() {
 	locks := memlock.New() // or redislock.New, to exclude other processes too
 
-	auth := func(c *gin.Context) { c.Set("user", "u1") } // whoever your tokens say
+	auth := func(c *gin.Context) { c.Set("user", "u1") } // your authentication
 	key := keyfuncs.Join(ginlock.Value("user"), keyfuncs.PathValue("session"))
 
 	router := gin.New()
@@ -35,24 +36,17 @@ func ExampleNew() {
 	// Output: the only one to work on u1:s1
 }
 
-// Two users of one room may send the same words. What tells them apart is neither in the
-// key nor in a header, so it has to be in the fingerprint: else they could share a response.
+// Two users of one room can send the same message. WithCaller keeps their responses apart.
 func ExampleNew_join() {
-	auth := func(c *gin.Context) { c.Set("user", "u1") } // whoever your tokens say
-	byUser := func(r *http.Request, body []byte) (string, error) {
-		user, err := ginlock.Value("user")(r)
-		if err != nil {
-			return "", err
-		}
-		rest, err := middleware.Fingerprint(r, body)
-		return user + " " + rest, err
+	locks := memlock.New()
+	sharer, err := join.For(locks)
+	if err != nil {
+		log.Fatal(err)
 	}
+	guard := ginlock.New(locks, keyfuncs.PathValue("room"), middleware.WithJoin(sharer), middleware.WithCaller(ginlock.Value("user")))
 
 	router := gin.New()
-	rooms := router.Group("/rooms/:room", auth)
-	guard := ginlock.New(memlock.New(), keyfuncs.PathValue("room"),
-		middleware.WithJoin(join.New(nil)),
-		middleware.WithFingerprint(byUser))
+	rooms := router.Group("/rooms/:room", func(c *gin.Context) { c.Set("user", "u1") }) // your authentication
 	rooms.POST("/messages", guard, func(c *gin.Context) {
 		c.String(http.StatusOK, "an answer to %s", c.GetString("user"))
 	})
@@ -63,28 +57,17 @@ func ExampleNew_join() {
 	// Output: leader an answer to u1
 }
 
-// A handler outside of the guard derives the key of the guarded one, to
-// interrupt it.
-func ExampleRequest() {
-	key := keyfuncs.PathValue("session")
-	guard, err := middleware.NewGuard(memlock.New(), key)
+func ExampleStop() {
+	guard, err := middleware.NewGuard(memlock.New(), keyfuncs.PathValue("session"))
 	if err != nil {
-		fmt.Println(err) // every problem with the arguments
-		return
+		log.Fatal(err)
 	}
 	router := gin.New()
-	router.POST("/sessions/:session/stop", func(c *gin.Context) {
-		session, err := key(ginlock.Request(c))
-		if err != nil {
-			c.Status(http.StatusBadRequest)
-			return
-		}
-		stopped, err := guard.Interrupt(c.Request.Context(), session)
-		c.String(http.StatusOK, "%s was running: %t %v", session, stopped, err)
-	})
+	router.POST("/sessions/:session/messages", ginlock.Wrap(guard), func(c *gin.Context) { <-c.Request.Context().Done() })
+	router.POST("/sessions/:session/stop", ginlock.Stop(guard))
 
 	w := httptest.NewRecorder()
 	router.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/sessions/s1/stop", nil))
 	fmt.Println(w.Body)
-	// Output: s1 was running: false <nil>
+	// Output: {"stopped":false}
 }

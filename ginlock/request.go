@@ -20,7 +20,7 @@ func init() { ginctx.RequestKey = gin.ContextRequestKey }
 // Request returns the copy of c.Request that key functions receive. The copy has gin's
 // parameters as path values, and the values for [Value] in its context. Its Pattern is gin's
 // route, unless an outer router has set one. Use Request to derive a key outside the guard,
-// for example in a stop route:
+// for example to stop a chat before deleting it:
 //
 //	key, err := keyOf(ginlock.Request(c))
 //	stopped, err := guard.Interrupt(c, key)

@@ -36,7 +36,7 @@ func ExampleNew() {
 	// Output: the only one to work on u1:s1
 }
 
-// One Guard for two uses: the handler it guards and one that interrupts that.
+// One Guard serves the guarded route and its stop route.
 func ExampleWrap() {
 	key := keyfuncs.PathValue("session")
 	guard, err := middleware.NewGuard(memlock.New(), key)
@@ -49,18 +49,9 @@ func ExampleWrap() {
 		close(started)
 		<-r.Context().Done() // as a call to a model with this context would return
 	})
-	stop := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		session, err := key(r)
-		if err != nil {
-			http.Error(w, "no session", http.StatusBadRequest)
-			return
-		}
-		stopped, err := guard.Interrupt(r.Context(), session)
-		fmt.Fprintln(w, "stopped:", stopped, err)
-	})
 	mux := http.NewServeMux()
 	mux.Handle("POST /sessions/{session}/messages", httplock.Wrap(guard)(chat))
-	mux.Handle("POST /sessions/{session}/stop", stop)
+	mux.HandleFunc("POST /sessions/{session}/stop", guard.Stop)
 
 	stopped := httptest.NewRecorder()
 	var wg sync.WaitGroup
@@ -71,9 +62,9 @@ func ExampleWrap() {
 	w := httptest.NewRecorder()
 	mux.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/sessions/s1/messages", nil))
 	wg.Wait()
-	fmt.Print(stopped.Body)
+	fmt.Println(stopped.Body)
 	fmt.Println(w.Code, w.Body)
 	// Output:
-	// stopped: true <nil>
+	// {"stopped":true}
 	// 409 {"type":"about:blank","title":"Conflict","status":409,"detail":"the request was interrupted","reason":"interrupted","error":{"message":"the request was interrupted","type":"conflict_error","code":"interrupted"}}
 }

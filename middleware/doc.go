@@ -1,7 +1,8 @@
 // Package middleware guards HTTP handlers with a lock. A [Guard] derives a key from
 // each request, holds that key while the handler runs, and always releases it.
 // Packages httplock and ginlock adapt a Guard to net/http and gin, so most programs
-// use only the options of this package. The manual starts at docs/guard.md.
+// use only the options of this package. Package preset combines these options for
+// chats and payments. The manual starts at docs/guard.md.
 //
 // # Stages of a request
 //

@@ -97,7 +97,12 @@ func ExampleWithFingerprint() {
 		rest, err := middleware.Fingerprint(r, body)
 		return name + " " + rest, err
 	}
-	guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithJoin(join.New(nil)), middleware.WithFingerprint(fingerprint))
+	locks := memlock.New()
+	sharer, err := join.For(locks)
+	if err != nil {
+		panic(err)
+	}
+	guard := httplock.New(locks, keyfuncs.Path, middleware.WithJoin(sharer), middleware.WithFingerprint(fingerprint))
 	report := guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		name, _ := account(r)
 		fmt.Fprintf(w, "the report of %s", name)

@@ -1,6 +1,8 @@
 // Package join lets equal, concurrent requests share one response:
 //
-//	guard := httplock.New(locks, key, middleware.WithJoin(join.New(locks)))
+//	sharer, err := join.For(locks)
+//	…
+//	guard := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user))
 //
 // The first request, the leader, acquires the key and runs the handler. Equal requests that
 // arrive in the meantime are followers. They receive the response from its first byte, and then

@@ -30,8 +30,9 @@ type (
 	pendingWrites = pending.Owner
 )
 
-// A Store keeps the records of package replay in PostgreSQL. Create one per process, and
-// pass it to replay.NewWithStore. Its methods are safe for concurrent use. See
+// A Store keeps the records of package replay in PostgreSQL. replay.For creates one for a
+// [Locker]. With another kind of Locker, create one per process and pass it to
+// replay.NewWithStore. Its methods are safe for concurrent use. See
 // https://github.com/reqlock/reqlock/blob/main/docs/transactions.md.
 type Store struct {
 	pendingWrites

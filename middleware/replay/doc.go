@@ -1,8 +1,9 @@
 // Package replay records responses and replays them to retries. A client that has
 // lost a response can repeat its request, and the handler does not run twice.
 //
-//	rec := replay.New(locks, 24*time.Hour)
-//	guard := httplock.New(locks, key, middleware.WithReplay(rec))
+//	recorder, err := replay.For(locks, 24*time.Hour)
+//	…
+//	guard := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user))
 //
 // A client marks the attempts of one request with the same Idempotency-Key header
 // (draft-ietf-httpapi-idempotency-key-header). [WithUnkeyed] also records requests

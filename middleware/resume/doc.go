@@ -1,6 +1,8 @@
 // Package resume lets a stream of server-sent events survive a reload or a dropped connection:
 //
-//	guard, err := middleware.NewGuard(locks, key, middleware.WithResume(resume.New(locks), user))
+//	streams, err := resume.For(locks)
+//	…
+//	guard, err := middleware.NewGuard(locks, key, middleware.WithResume(streams, user))
 //	…
 //	mux.Handle("POST /chats/{chat}", httplock.Wrap(guard)(chat))
 //	mux.HandleFunc("GET /chats/{chat}/stream", guard.Resume)
