@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+
+	"github.com/reqlock/reqlock/internal/constkey"
 )
 
 // A Func derives a key, or a part of one, from a request. Package middleware
@@ -19,14 +21,14 @@ import (
 // fault, and is not shown. "" without an error is as good as missing.
 type Func func(r *http.Request) (string, error)
 
-// Const returns a Func with the same value for every request: a namespace
-// inside [Join], and never a key of its own, which would be global. It panics
-// where the value is empty.
+// Const returns a Func with the same value for every request. Use it as a namespace inside
+// [Join], or as the subject of a quota for the whole service. As a guard's key, it would make
+// all requests share one lock. Const panics if the value is empty.
 func Const(value string) Func {
 	if value == "" {
 		panic("keyfuncs: Const: the value is empty")
 	}
-	return func(*http.Request) (string, error) { return value, nil }
+	return constkey.New(value)
 }
 
 // Hash returns a Func with the SHA-256 of f's value, as 64 hexadecimal digits

@@ -26,6 +26,9 @@ type Denial struct {
 
 	// Err is the cause, or nil. Use it only for logs, because it can contain keys and hosts.
 	Err error
+
+	// Scope is the name of the quota scope whose limit is exceeded, or empty.
+	Scope string
 }
 
 // newDenial returns the denial for reason. It ignores after if the status has no Retry-After.

@@ -38,6 +38,7 @@ const (
 const (
 	RateLimited       Reason = "rate_limit_exceeded" // 429: the request will be allowed later
 	InsufficientQuota Reason = "insufficient_quota"  // 429: the request will not be allowed soon, or ever
+	UnknownModel      Reason = "unknown_model"       // 400: a cost limit applies, and the requested model has no price
 	QuotaFailed       Reason = "quota_failed"        // 500: the quota's subject or limits could not be determined
 )
 
@@ -75,6 +76,7 @@ var reasons = map[Reason]struct {
 	StreamGone:        {http.StatusGone, "the stream cannot be resumed from this Last-Event-ID"},
 	RateLimited:       {http.StatusTooManyRequests, "the rate limit is exceeded"},
 	InsufficientQuota: {http.StatusTooManyRequests, "the quota is used up"},
+	UnknownModel:      {http.StatusBadRequest, "the requested model is not available"},
 	QuotaFailed:       {http.StatusInternalServerError, "the quota for this request could not be determined"},
 }
 

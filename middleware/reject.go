@@ -34,7 +34,7 @@ func (req *request) rejectShared(err error) outcome {
 func (req *request) denialFor(err error) Denial {
 	if denied, ok := errors.AsType[*DeniedError](err); ok {
 		d := newDenial(denied.Reason, cmp.Or(denied.RetryAfter, req.retryAfter(nil)), denied.Err)
-		d.Detail, d.Header = cmp.Or(denied.Detail, d.Detail), denied.Header
+		d.Detail, d.Header, d.Scope = cmp.Or(denied.Detail, d.Detail), denied.Header, denied.Scope
 		if d.RetryAfter == maxRetryAfter && d.Header.Get("X-Should-Retry") == "false" {
 			d.RetryAfter = finalRetryAfter
 		}

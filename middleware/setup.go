@@ -23,7 +23,7 @@ var (
 	}
 	localBudget = degrade.Problem{
 		Feature: degrade.Quota, Cause: "local_store",
-		Message: "the locks are shared but each process counts its own quota, so N pods allow N times the limit: pass a redislock.Locker to quota.New",
+		Message: "the locks are shared but each process counts its own quota, so N pods allow N times the limit: use quota.For(locker, scopes)",
 	}
 	localLocks = degrade.Problem{
 		Feature: degrade.Replay, Cause: "local_locks",
@@ -37,7 +37,7 @@ var (
 	}
 	budgetReplaced = degrade.Problem{
 		Feature: degrade.Quota, Cause: "repeated_option",
-		Message: "WithQuota is given more than once, and only the last Budget applies: give each Budget its own guard, and nest the guards",
+		Message: "WithQuota is given more than once, and only the last Budget applies: pass several scopes to one quota.For",
 	}
 	innerOptions = degrade.Problem{
 		Feature: degrade.Guard, Cause: "nested_guard",

@@ -26,8 +26,8 @@ func (q *requestReader) mayBeAnthropic(r *http.Request) bool {
 	if q.anthropicOnly || pathEndsWith(r, "/v1/messages") || r != nil && r.Header.Get("Anthropic-Version") != "" {
 		return true
 	}
-	return strings.Contains(q.model, "claude") ||
-		q.chat.hasMaxTokens && pathEndsWith(r, "/messages") && !strings.Contains(q.model, "gpt")
+	return strings.Contains(strings.ToLower(q.model.name), "claude") ||
+		q.chat.hasMaxTokens && pathEndsWith(r, "/messages") && !strings.Contains(strings.ToLower(q.model.name), "gpt")
 }
 
 // anthropicSource returns the content of the "source" of an image or document block.

@@ -49,7 +49,7 @@ func (q *requestReader) collectChat(v value) {
 
 func (q *requestReader) isEmbedding(r *http.Request) bool {
 	return !q.generates && !q.stream &&
-		(q.chat.batchInput || strings.Contains(q.model, "embed") || pathEndsWith(r, "/embeddings"))
+		(q.chat.batchInput || strings.Contains(strings.ToLower(q.model.name), "embed") || pathEndsWith(r, "/embeddings"))
 }
 
 // acceptsStreamOptions reports whether the request is for Chat Completions or Completions.

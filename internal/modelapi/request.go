@@ -16,6 +16,7 @@ type Request struct {
 	Limited    bool  // the request limits its output
 	Completion int64 // that limit, for all answers together
 
+	model modelName
 	body  []byte
 	edits []edit // changes to body that make the response report usage
 }
@@ -31,7 +32,7 @@ func ReadRequest(r *http.Request, body []byte) (Request, bool) {
 	var scanner jsonscan.Scanner
 	scanner.Scan(body, &q)
 	if scanner.End() != nil || q.documents != 1 || !q.generates && !q.hasInput {
-		return Request{}, false
+		return Request{model: q.model}, false
 	}
 	answers := saturatingProduct(q.answers, max(q.chat.prompts, 1))
 	request := Request{
@@ -39,6 +40,7 @@ func ReadRequest(r *http.Request, body []byte) (Request, bool) {
 		Answers:    answers,
 		Limited:    q.limited || q.isEmbedding(r),
 		Completion: saturatingProduct(q.maxOutput, answers),
+		model:      q.model,
 	}
 	if encoded := r != nil && r.Header.Get("Content-Encoding") != ""; q.stream && !encoded && q.acceptsStreamOptions(r) {
 		request.body, request.edits = body, q.chat.options.edits
@@ -51,7 +53,7 @@ type requestReader struct {
 	meter     meter
 	documents int // top-level JSON values
 
-	model     string // in lower case
+	model     modelName
 	stream    bool
 	prompt    content
 	answers   int64 // answers to each prompt
@@ -70,13 +72,12 @@ func (q *requestReader) Visit(scanned *jsonscan.Value) {
 	switch string(v.Path) {
 	case "":
 		q.documents++
-	case ".model":
-		q.model = strings.ToLower(string(v.Text))
 	case ".stream":
 		q.stream = v.Kind == jsonscan.True
 	case ".tools", ".functions":
 		q.prompt.add(v.asJSON())
 	}
+	q.model.collect(scanned)
 	q.collectChat(v)
 	q.collectResponses(v)
 	q.collectAnthropic(v)

@@ -117,7 +117,7 @@ func TestUnknownRequests(t *testing.T) {
 	} {
 		got, ok := modelapi.ReadRequest(post("/"), []byte(body))
 		require.False(t, ok, "%.50q", body)
-		require.Zero(t, got)
+		require.Zero(t, got.Prompt+got.Completion+got.Answers)
 	}
 }
 

@@ -32,7 +32,7 @@ const (
 // fields are nil for the kind Memory; see [InMemory].
 type Set struct {
 	Records      records.Store
-	Reservations reservations.Store
+	Reservations reservations.ScopedStore
 	Logs         runs.LogStore
 
 	Closer io.Closer // owner of the stores, if that is not the Locker

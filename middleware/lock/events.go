@@ -32,7 +32,8 @@ type (
 		Key    string // empty if the request has no key
 		Reason string // a middleware.Reason, such as "busy"
 		Wait   time.Duration
-		Err    error // the cause, or nil
+		Err    error  // the cause, or nil
+		Scope  string // the quota scope whose limit is exceeded, or empty
 	}
 
 	// Abandoned reports that a client disconnected while its request was waiting.
@@ -75,8 +76,8 @@ type (
 	// Reserved reports that quota was reserved for a request.
 	Reserved struct {
 		Key     string
-		Subject string // the owner of the quota
-		Tokens  int64  // 0 without a token limit
+		Subject string // the owner of the quota, in the first scope with limits
+		Tokens  int64  // 0 without a token or cost limit
 	}
 
 	// Settled reports that a request's actual usage has replaced its reservation. The usage
@@ -87,6 +88,7 @@ type (
 		Reserved int64 // tokens reserved
 		Tokens   int64 // tokens used
 		Err      error // the reason why the store is not updated yet, or nil
+		Cost     int64 // money used, in millionths of a currency unit; 0 without prices
 	}
 
 	// FallbackBegan reports the first request that a guard runs with its fallback during an

@@ -20,27 +20,32 @@ var (
 		Message: "the response belongs to no supported model API, so its charge is only an estimate: " +
 			"call Reservation.Settle in the handler, or return no token limit for the route",
 	}
+	noModel = degrade.Problem{
+		Feature: degrade.Quota, Cause: "no_model",
+		Message: "a request without a body or a model used tokens, which have no price: name the model with quota.WithModel",
+	}
 )
 
-// cost returns the tokens to charge. cause is the argument of Settle.
-func (s *spending) cost(response modelapi.Result, cause error) int64 {
+// usage returns the tokens to charge for the response. prompt is the estimated input, and cause
+// is the argument of Settle.
+func (s *spending) usage(response modelapi.Result, prompt int64, cause error) Usage {
 	failed := errors.Is(cause, middleware.ErrFailed)
 	rejected := isRejection(response)
-	switch tokens := clamp(response.Usage(s.prompt).Total()); {
-	case response.Stored(s.served):
-		return 0
-	case response.Pending:
-		return max(tokens, s.ask.tokens)
-	case response.Known, response.HasOutput() && !rejected:
-		return tokens
+	switch used := Usage(response.Usage(prompt)); {
+	case response.Stored(s.served), !response.Known && s.reserved.countedByHandler():
+		return Usage{}
+	case response.Pending && used.total() < s.plan.estimate.total():
+		return s.plan.estimate
+	case response.Pending, response.Known, response.HasOutput() && !rejected:
+		return used
 	case cause != nil && !failed && !errors.Is(cause, middleware.ErrNotShared): // cancelled or panicked
-		return s.prompt
+		return Usage{Input: prompt}
 	case failed, rejected:
-		return 0
+		return Usage{}
 	case response.Failed && s.isModel: // the stream began with an error
-		return s.prompt
+		return Usage{Input: prompt}
 	default:
-		return s.ask.tokens + s.late.extraTokens()
+		return Usage{Input: prompt, Output: s.plan.estimate.Output}
 	}
 }
 
@@ -52,10 +57,10 @@ func isRejection(response modelapi.Result) bool {
 // reportUncounted reports an answer whose tokens neither the tap nor the handler has counted.
 func (s *spending) reportUncounted(response modelapi.Result) {
 	switch {
-	case response.Known, !response.HasAnswer, s.reserved.hasEnded():
+	case response.Known, !response.HasAnswer, s.reserved.countedByHandler():
 	case s.tap.Format().Compressed:
 		degrade.Report(s.served.Context(), compressed, nil)
-	case s.ask.tokens > 0 || s.charge > 0: // Other requests, such as a GET of the history, are free.
+	case s.reserved.Tokens() > 0 || s.charge.total() > 0: // Other requests, such as a GET of the history, are free.
 		degrade.Report(s.served.Context(), unknownFormat, nil)
 	}
 }

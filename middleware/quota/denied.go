@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/reservations"
@@ -21,9 +20,11 @@ func (s *spending) denied(err error) error {
 	if !ok {
 		return err
 	}
-	d := middleware.Denial{Reason: middleware.RateLimited, RetryAfter: max(e.RetryAfter, 0), Header: make(http.Header), Err: e}
-	setHeaders(d.Header, s.ask.limits, s.standingsAtDenial(e))
-	d.Detail = s.detail(e)
+	d := middleware.Denial{Reason: middleware.RateLimited, RetryAfter: max(e.RetryAfter, 0), Header: make(http.Header), Err: e, Scope: e.Account.Scope}
+	if s.budget.isPublic(e.Account) {
+		s.setDenialHeaders(d.Header, e)
+	}
+	d.Detail = inScope(s.detail(e), d.Scope)
 	switch {
 	case e.RetryAfter == Never, e.Limit.isBudget() && !e.held:
 		d.Reason = middleware.InsufficientQuota
@@ -33,41 +34,48 @@ func (s *spending) denied(err error) error {
 	return &middleware.DeniedError{Denial: d}
 }
 
-// standingsAtDenial makes the headers agree with Retry-After. A sliding window has room for the
+// setDenialHeaders makes the headers agree with Retry-After. A sliding window has room for the
 // request long before it is empty, so an exhausted limit reports the time of the retry.
-func (s *spending) standingsAtDenial(e *ExceededError) []reservations.Standing {
-	if e.RetryAfter == Never {
-		return e.standings
-	}
-	standings := slices.Clone(e.standings)
-	for i, l := range s.ask.limits {
-		if l == e.Limit || l.left(standings[i]) == 0 {
+func (s *spending) setDenialHeaders(h http.Header, e *ExceededError) {
+	limits, standings := s.publicStandings(true)
+	for i, l := range limits {
+		if e.RetryAfter != Never && (l == e.Limit || l.left(standings[i]) == 0) {
 			standings[i].Reset = min(standings[i].Reset, cmp.Or(e.RetryAfter, time.Second))
 		}
 	}
-	return standings
+	setHeaders(h, limits, standings)
 }
 
 // detail explains the rejection to the client.
 func (s *spending) detail(e *ExceededError) string {
-	ofTokens := e.Limit.kind == reservations.Tokens
+	l := e.Limit
+	ofUsage, needed := l.kind == reservations.Tokens, s.plan.reserved().under(l)
 	problem, available := "the limit is reached", e.Left
-	need := fmt.Sprintf("the request needs up to %d, with %d left", s.ask.tokens, e.Left)
+	need := fmt.Sprintf("the request needs up to %s, with %s left", l.format(needed), l.format(e.Left))
 	switch {
 	case e.RetryAfter == Never:
-		problem, available = "the request exceeds the limit", e.Limit.n
-		need = fmt.Sprintf("it needs up to %d tokens", s.ask.tokens)
-	case e.held && e.Limit.kind != reservations.Slots:
+		problem, available = "the request exceeds the limit", l.n
+		need = "it needs up to " + l.format(needed)
+		if !l.money {
+			need += " tokens"
+		}
+	case e.held && l.kind != reservations.Slots:
 		problem = "running requests have reserved the remaining quota"
-	case ofTokens && available > 0:
+	case l.money && available > 0:
+		problem = "not enough of the budget is left"
+	case ofUsage && available > 0:
 		problem = "not enough tokens are left"
 	}
-	detail := problem + ": " + e.Limit.words()
-	if !ofTokens || available == 0 {
+	if !s.budget.isPublic(e.Account) {
+		return problem
+	}
+	detail := problem + ": " + l.words()
+	if !ofUsage || available == 0 {
 		return detail
 	}
 	detail += "; " + need
-	if s.prompt < available && s.prompt < s.ask.tokens {
+	prompt := bill{}.plus(Usage{Input: s.plan.estimate.Input}, s.plan.price).under(l)
+	if prompt < available && prompt < needed {
 		detail += "; ask for a shorter answer (max_tokens)"
 	}
 	return detail

@@ -1,5 +1,5 @@
-// Package quota limits a subject's requests, model tokens and concurrent requests across
-// processes.
+// Package quota limits the requests, model tokens and money of users, teams and the whole service
+// across processes. Create a [Budget] with [For]:
 //
 //	limits := func(*http.Request) []quota.Limit {
 //		return []quota.Limit{
@@ -8,13 +8,19 @@
 //			quota.Concurrent(4),
 //		}
 //	}
-//	budget := quota.New(locks, user, limits)
+//	budget, err := quota.For(locks, []quota.Scope{{Name: "user", Subject: user, Limits: limits}})
+//	if err != nil {
+//		return err
+//	}
 //	guard := httplock.New(locks, key, middleware.WithQuota(budget))
 //
 // Before its handler runs, a request reserves from all its limits or from none. If a limit is
 // exceeded, the request gets 429. When the handler returns, the usage that the response reports
 // replaces the estimate. [WithEstimate] overrides the estimate, and [From] lets a handler set the
 // charge. Rejected, joined and replayed requests cost nothing.
+//
+// [Cost] and [WithPrices] limit money. [Budget.Balance], [Budget.Adjust] and [Budget.Reset] show
+// and correct an account.
 //
 // # Requirements
 //

@@ -2,11 +2,11 @@ package quota
 
 import (
 	"errors"
+	"fmt"
 	"net/http"
 
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/reqbody"
-	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/middleware"
 )
 
@@ -41,30 +41,54 @@ func estimateByLength(r *http.Request, body []byte) Estimate {
 	return Estimate{inputTokens(r.Header, body, size), Unknown}
 }
 
-// estimate reads the request and sets the tokens to reserve.
-func (s *spending) estimate(r *http.Request, readBody func() ([]byte, error)) error {
+// estimate reads the request and returns the tokens to reserve.
+func (s *spending) estimate(r *http.Request, readBody func() ([]byte, error)) (Estimate, error) {
 	if late := newLateBody(r); late != nil && s.budget.estimate == nil {
-		s.late, s.prompt, s.ask.tokens = late, late.assumed, Estimate{late.assumed, Unknown}.reserved(s.ask.limits)
-		return nil
+		s.late = late
+		return Estimate{late.assumed, Unknown}, nil
 	}
 	body, err := s.bodyForEstimate(r, readBody)
 	_, denied := errors.AsType[*middleware.DeniedError](err)
 	_, tooLarge := errors.AsType[*http.MaxBytesError](err)
 	if denied || errors.Is(err, reqbody.ErrFull) || tooLarge && r.ContentLength < 0 {
-		return err // after other errors, the length is the estimate
+		return Estimate{}, err // after other errors, the length is the estimate
 	}
 	s.request, s.isModel = modelapi.ReadRequest(r, body)
-	var e Estimate
 	switch {
 	case s.budget.estimate != nil:
-		e = s.budget.estimate(r, body)
+		return s.budget.estimate(r, body), nil
 	case s.isModel:
-		e = estimateByContent(s.request)
-	default:
-		e = estimateByLength(r, body)
+		return estimateByContent(s.request), nil
 	}
-	s.prompt, s.ask.tokens = clamp(e.Prompt), e.reserved(s.ask.limits)
-	return nil
+	return estimateByLength(r, body), nil
+}
+
+// setPrice finds the price of the requested model. Only a cost limit requires a price.
+func (s *spending) setPrice(r *http.Request, e Estimate) (err error) {
+	model, unambiguous := s.request.Model(r)
+	if s.budget.model != nil {
+		if chosen := s.budget.model(r); chosen != "" {
+			model, unambiguous = chosen, true
+		}
+	}
+	s.plan.price, err = s.budget.priceOf(model)
+	d := middleware.Denial{Reason: middleware.UnknownModel, Err: err}
+	switch {
+	case !s.plan.limitsCost():
+		return nil
+	case !unambiguous:
+		d.Detail = "the request names more than one model, or the name is too long"
+	case !errors.Is(err, ErrUnknownModel):
+		return err
+	case model != "":
+		d.Detail = fmt.Sprintf("the model %q is not available", model)
+	case e == Estimate{} && r.ContentLength == 0: // such as a GET of the history
+		s.unpriced = true
+		return nil
+	default:
+		d.Detail = "the request names no model"
+	}
+	return &middleware.DeniedError{Denial: d}
 }
 
 // bodyForEstimate returns the part of the body that the estimate needs. The default estimate
@@ -89,23 +113,6 @@ func (s *spending) bodyForEstimate(r *http.Request, readBody func() ([]byte, err
 		return raw, err
 	}
 	return content, nil
-}
-
-// reserved returns the number of tokens to reserve.
-func (e Estimate) reserved(limits []Limit) int64 {
-	prompt := clamp(e.Prompt)
-	if e.Completion >= 0 {
-		return clamp(prompt + clamp(e.Completion))
-	}
-	smallest := int64(maxN)
-	for _, l := range limits {
-		if l.kind == reservations.Tokens {
-			smallest = min(smallest, l.n)
-		}
-	}
-	// A guess must not use up a small limit, or it would reject this request and the next ones.
-	answers := min(-max(e.Completion, -maxN), maxN/unknownCompletion)
-	return clamp(prompt + min(answers*unknownCompletion, max(0, smallest-prompt)/4))
 }
 
 func clamp(n int64) int64 { return min(max(n, 0), maxN) }

@@ -10,18 +10,21 @@ import (
 	"github.com/reqlock/reqlock/internal/reservations"
 )
 
-// setHeaders says how much there is, and how much is left: by
+// setHeaders describes the limits and what is left of them. It follows
 // draft-ietf-httpapi-ratelimit-headers-09, in lists of Structured Fields (RFC 9651),
 //
 //	RateLimit-Policy: "requests-per-minute";q=60;w=60, "tokens-per-month";q=1000000;qu="tokens"
 //	RateLimit: "requests-per-minute";r=59;t=60, "tokens-per-month";r=998000;t=1814400
 //
-// and as OpenAI does, of each kind for the limit of which the smallest part is left:
+// and sets OpenAI's headers for the request limit and the token limit with the smallest share left:
 //
 //	x-ratelimit-limit-requests: 60
 //	x-ratelimit-remaining-requests: 59
 //	x-ratelimit-reset-requests: 1m0s
 func setHeaders(h http.Header, limits []Limit, stands []reservations.Standing) {
+	if len(limits) == 0 {
+		return
+	}
 	policies, lefts := make([]string, len(limits)), make([]string, len(limits))
 	tightest := make(map[reservations.Kind]int)
 	for i, l := range limits {
@@ -30,16 +33,16 @@ func setHeaders(h http.Header, limits []Limit, stands []reservations.Standing) {
 		if l.kind != reservations.Slots {
 			lefts[i] += fmt.Sprintf(";t=%d", seconds(stands[i].Reset))
 		}
+		if l.money || l.kind == reservations.Slots {
+			continue // OpenAI has no header for these
+		}
 		if t, ok := tightest[l.kind]; !ok || l.part(stands[i]) < limits[t].part(stands[t]) {
 			tightest[l.kind] = i
 		}
 	}
 	h.Set("Ratelimit-Policy", strings.Join(policies, ", "))
 	h.Set("Ratelimit", strings.Join(lefts, ", "))
-	for kind, i := range tightest {
-		if kind == reservations.Slots {
-			continue // OpenAI has no header for these
-		}
+	for _, i := range tightest {
 		l := limits[i]
 		h.Set("X-Ratelimit-Limit-"+l.unit(), strconv.FormatInt(l.n, 10))
 		h.Set("X-Ratelimit-Remaining-"+l.unit(), strconv.FormatInt(l.left(stands[i]), 10))
@@ -47,13 +50,15 @@ func setHeaders(h http.Header, limits []Limit, stands []reservations.Standing) {
 	}
 }
 
-// policy is l as an item of RateLimit-Policy. A calendar's window has no length of its own.
+// policy returns l as an item of RateLimit-Policy. A calendar's window has no length of its own.
 func (l Limit) policy() string {
 	item := fmt.Sprintf("%q;q=%d", l.name(), l.n)
-	switch l.kind {
-	case reservations.Tokens:
+	switch {
+	case l.money:
+		item += `;qu="micros"`
+	case l.kind == reservations.Tokens:
 		item += `;qu="tokens"`
-	case reservations.Slots:
+	case l.kind == reservations.Slots:
 		item += `;qu="concurrent-requests"`
 	}
 	if l.window.length > 0 {
@@ -64,12 +69,12 @@ func (l Limit) policy() string {
 
 func (l Limit) left(s reservations.Standing) int64 { return max(l.n-s.Spent, 0) }
 
-// part is how much of l is left, from 0 to 1.
+// part returns the share of l that is left, from 0 to 1.
 func (l Limit) part(s reservations.Standing) float64 {
 	return float64(l.left(s)) / float64(max(l.n, 1))
 }
 
 func seconds(d time.Duration) int64 { return int64(roundUp(d, time.Second) / time.Second) }
 
-// roundUp: who comes a fraction too early would be turned away.
+// roundUp is used for waits, because a retry that arrives slightly early is rejected.
 func roundUp(d, unit time.Duration) time.Duration { return (d + unit - 1) / unit * unit }

@@ -3,18 +3,21 @@ package quota
 import (
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/reservations"
 )
 
-// A Limit restricts what a subject can use. Create one with [Requests], [Tokens] or [Concurrent].
+// A Limit restricts what a subject can use. Create one with [Requests], [Tokens], [Cost] or
+// [Concurrent].
 type Limit struct {
 	kind   reservations.Kind
 	n      int64
 	window window
 	made   bool
+	money  bool // n is in Micros, which a store counts like tokens
 }
 
 // A Window is the period of a limit: a sliding [time.Duration] or a [Calendar].
@@ -25,12 +28,17 @@ type Window interface{ time.Duration | Calendar }
 
 // Requests allows a subject to start n requests in each window. 0 allows none.
 func Requests[W Window](n int64, w W) Limit {
-	return Limit{reservations.Requests, n, windowOf(w), true}
+	return Limit{kind: reservations.Requests, n: n, window: windowOf(w), made: true}
 }
 
 // Tokens allows a subject to use n tokens in each window. 0 allows none.
 func Tokens[W Window](n int64, w W) Limit {
-	return Limit{reservations.Tokens, n, windowOf(w), true}
+	return Limit{kind: reservations.Tokens, n: n, window: windowOf(w), made: true}
+}
+
+// Cost allows a subject to spend n in each window. 0 allows nothing. The Budget needs [WithPrices].
+func Cost[W Window](n Micros, w W) Limit {
+	return Limit{kind: reservations.Tokens, n: int64(n), window: windowOf(w), made: true, money: true}
 }
 
 // Concurrent allows a subject to run n requests concurrently. 0 allows none.
@@ -67,7 +75,7 @@ const maxN = 999_999_999_999_999
 func (l Limit) check() error {
 	switch w := l.window; {
 	case !l.made:
-		return errors.New("quota: a Limit must be created by Requests, Tokens or Concurrent")
+		return errors.New("quota: a Limit must be created by Requests, Tokens, Cost or Concurrent")
 	case l.n < 0 || l.n > maxN:
 		return fmt.Errorf("quota: %s: %d: must be from 0 to %d", l.name(), l.n, int64(maxN))
 	case l.kind == reservations.Slots, w.calendar != Calendar{}:
@@ -81,12 +89,23 @@ func (l Limit) check() error {
 // isBudget reports whether l has a calendar window.
 func (l Limit) isBudget() bool { return l.window.calendar != Calendar{} }
 
-// unit is what is counted.
+// unit names what l counts.
 func (l Limit) unit() string {
-	if l.kind == reservations.Tokens {
+	switch {
+	case l.money:
+		return "cost"
+	case l.kind == reservations.Tokens:
 		return "tokens"
 	}
 	return "requests"
+}
+
+// format returns an amount in the unit of l.
+func (l Limit) format(n int64) string {
+	if l.money {
+		return Micros(n).String()
+	}
+	return strconv.FormatInt(n, 10)
 }
 
 // name is the name of the policy in headers.
@@ -124,6 +143,8 @@ func (l Limit) words() string {
 	}
 	per := strings.TrimPrefix(l.name(), l.unit()+"-per-")
 	switch {
+	case l.money:
+		return fmt.Sprintf("a cost of %v per %s", Micros(l.n), per)
 	case l.kind == reservations.Slots:
 		return fmt.Sprintf("%d concurrent %s", l.n, unit)
 	case '0' <= per[0] && per[0] <= '9':

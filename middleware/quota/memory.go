@@ -10,19 +10,45 @@ import (
 	"github.com/reqlock/reqlock/internal/reservations"
 )
 
-// memory is a [reservations.Store] in this process. Subjects of which nothing counts any more
-// are let go as others come, so that there are about as many as have spent something in their
-// windows.
+// memory is a [reservations.ScopedStore] in this process. Each write removes some expired
+// subjects, so the size follows the number of subjects whose usage still counts.
 type memory struct {
-	mu    sync.Mutex
-	all   map[string]*reservations.Subject // by what nameOf returns
-	round list.List                        // the names of all: the next to look at is in front
+	*subjects
+	namespace reservations.Namespace
 }
 
-func newMemory() *memory { return &memory{all: make(map[string]*reservations.Subject)} }
+// subjects holds the data of all namespaces.
+type subjects struct {
+	mu    sync.Mutex
+	all   map[subjectKey]*reservations.Subject
+	round list.List // keys of all, in the order of the sweep
+}
+
+type subjectKey struct {
+	namespace reservations.Namespace
+	name      string
+}
+
+func newMemory() *memory {
+	return &memory{subjects: &subjects{all: make(map[subjectKey]*reservations.Subject)}}
+}
+
+func (m *memory) In(ns reservations.Namespace) reservations.ScopedStore {
+	return &memory{m.subjects, ns}
+}
+
+func (m *memory) Adjust(_ context.Context, subject string, l reservations.Limit, delta int64) error {
+	m.sweep()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	s, known := m.find(subject)
+	s.Adjust(time.Now().UnixMilli(), l, delta)
+	m.keep(subject, s, known)
+	return nil
+}
 
 func (m *memory) Reserve(_ context.Context, subject string, r reservations.Reservation) (reservations.Reply, error) {
-	m.letGo()
+	m.sweep()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := time.Now().UnixMilli()
@@ -64,34 +90,33 @@ func (m *memory) Renew(_ context.Context, subject, id string, ttl time.Duration)
 	return s.Renew(time.Now().UnixMilli(), id, ttl)
 }
 
-// find returns a subject, and whether it is known; otherwise it has spent nothing. The mutex
-// is held.
+// find returns a stored subject, or a new one. The caller must hold the mutex.
 func (m *memory) find(subject string) (s *reservations.Subject, known bool) {
-	if s, known = m.all[nameOf(subject)]; !known {
+	if s, known = m.all[m.key(subject)]; !known {
 		s = new(reservations.Subject)
 	}
 	return s, known
 }
 
-// keep keeps what find has returned. The mutex is held.
+// keep stores the result of find. The caller must hold the mutex.
 func (m *memory) keep(subject string, s *reservations.Subject, known bool) {
 	if !known {
-		m.all[nameOf(subject)] = s
-		m.round.PushBack(nameOf(subject))
+		m.all[m.key(subject)] = s
+		m.round.PushBack(m.key(subject))
 	}
 }
 
-// nameOf stands for a subject, which a client may have chosen, and made long.
-func nameOf(subject string) string {
+// key hashes a long subject, because a client may have chosen it.
+func (m *memory) key(subject string) subjectKey {
 	if len(subject) <= sha256.Size {
-		return "=" + subject
+		return subjectKey{m.namespace, "=" + subject}
 	}
 	sum := sha256.Sum256([]byte(subject))
-	return string(sum[:])
+	return subjectKey{m.namespace, string(sum[:])}
 }
 
-// letGo looks at two subjects, so that it comes round faster than others come.
-func (m *memory) letGo() {
+// sweep checks two subjects, so that it removes subjects faster than writes add them.
+func (m *memory) sweep() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := time.Now().UnixMilli()
@@ -100,7 +125,7 @@ func (m *memory) letGo() {
 		if next == nil {
 			return
 		}
-		if name := next.Value.(string); m.all[name].Over(now) {
+		if name := next.Value.(subjectKey); m.all[name].Over(now) {
 			delete(m.all, name)
 			m.round.Remove(next)
 		} else {

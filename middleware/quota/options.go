@@ -23,8 +23,8 @@ type Estimate struct {
 const Unknown = -1
 
 // WithEstimate sets the function that estimates the tokens to reserve. The default is
-// [EstimateOpenAI]. f is called concurrently, once for each request with a token limit, and must
-// not modify body. body is nil if the request has none, or if it is larger than 32 MiB or the
+// [EstimateOpenAI]. f is called concurrently, once for each request with a token or cost limit,
+// and must not modify body. body is nil if the request has none, or if it is larger than 32 MiB or the
 // limit set by middleware.WithMaxBody. For a gRPC or Connect stream of unknown length, the
 // Budget waits for the first message, and body contains only that message.
 func WithEstimate(f func(r *http.Request, body []byte) Estimate) Option {
@@ -32,6 +32,33 @@ func WithEstimate(f func(r *http.Request, body []byte) Estimate) Option {
 		b.estimate = f
 		if f == nil {
 			return errors.New("WithEstimate: the function is nil")
+		}
+		return nil
+	}
+}
+
+// WithPrices sets the price of each model, which [Cost] limits need. There is no default. f is
+// called concurrently with the model that a request names in its JSON body or, for Gemini, in
+// its URL. The model is "" if the request names none. If f returns false and a Cost limit
+// applies, the request gets 400.
+func WithPrices(f func(model string) (Price, bool)) Option {
+	return func(b *Budget) error {
+		b.prices = f
+		if f == nil {
+			return errors.New("WithPrices: the function is nil")
+		}
+		return nil
+	}
+}
+
+// WithModel sets the function that returns the model for [WithPrices]. Use it if the server
+// chooses the model, or if the route does, as with Azure's deployments. If f returns "", the
+// model that the request names applies. f is called concurrently and must not read the body.
+func WithModel(f func(*http.Request) string) Option {
+	return func(b *Budget) error {
+		b.model = f
+		if f == nil {
+			return errors.New("WithModel: the function is nil")
 		}
 		return nil
 	}

@@ -1,26 +1,29 @@
 package quota
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/reservations"
 )
 
-// A Reservation holds a part of a subject's quota. It is renewed until the first call of Settle
+// A Reservation holds quota in one or more accounts. It is renewed until the first call of Settle
 // or Cancel. It is safe for concurrent use.
 type Reservation struct {
-	store reservations.Store
-	ask   ask
-	id    string
-	outer *Reservation // reservation of the same request in an outer guard, or nil
+	budget *Budget
+	plan   *plan
+	id     string
+	outer  *Reservation // reservation of the same request in an outer guard, or nil
 
 	mu      sync.Mutex
 	ended   bool
-	spent   int64 // the charge, set when the reservation ends
+	added   bool // Add was called
+	spent   bill // the calls from Add; the whole charge after the end
 	renewal *time.Timer
 	renewed chan struct{} // closed when the running renewal ends; nil if none is running
 }
@@ -32,8 +35,8 @@ var ErrEnded = errors.New("quota: the reservation has ended")
 // it was not renewed for ten minutes. The estimate stays charged.
 var ErrLapsed = fmt.Errorf("%w: it expired", ErrEnded)
 
-func newReservation(store reservations.Store, a ask, id string) *Reservation {
-	r := &Reservation{store: store, ask: a, id: id}
+func newReservation(b *Budget, p *plan, id string) *Reservation {
+	r := &Reservation{budget: b, plan: p, id: id}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.renewal = time.AfterFunc(TTL/3, r.renew)
@@ -41,72 +44,110 @@ func newReservation(store reservations.Store, a ask, id string) *Reservation {
 }
 
 // Tokens returns the number of reserved tokens.
-func (r *Reservation) Tokens() int64 { return r.ask.tokens }
+func (r *Reservation) Tokens() int64 { return r.plan.estimate.total() }
 
-// Settle ends the reservation and charges tokens to the windows in which it was made. tokens can
-// exceed the reservation and the limit. A second call returns [ErrEnded].
+// Add records one model call at that model's price. The calls are charged when the reservation
+// ends, in addition to the argument of Settle, or to a response in the format of a model API.
+// If the added calls already include that response, call Settle with 0 tokens.
+//
+// If the error is [ErrUnknownModel], the call counts at the price of the requested model.
+func (r *Reservation) Add(model string, u Usage) error {
+	if err := checkTokens(u.Input, u.CacheRead, u.CacheWrite, u.Output); err != nil {
+		return err
+	}
+	err := r.add(model, u)
+	for outer := r.outer; outer != nil; outer = outer.outer {
+		err = cmp.Or(err, outer.add(model, u))
+	}
+	return err
+}
+
+func (r *Reservation) add(model string, u Usage) error {
+	price, err := r.budget.priceOf(model)
+	if err != nil {
+		price = r.plan.price
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.ended {
+		return ErrEnded
+	}
+	r.added, r.spent = true, r.spent.plus(u, price)
+	if !r.plan.limitsCost() {
+		return nil
+	}
+	return err
+}
+
+// Settle ends the reservation and charges tokens, plus the calls from [Reservation.Add], to the
+// windows in which it was made. The charge can exceed the reservation and the limit. A second
+// call returns [ErrEnded]. For a [Cost] limit, tokens count as input up to the estimated prompt,
+// and as output beyond it; use Add for an exact cost.
 //
 // Settle takes a bounded time and ignores the cancellation of ctx. If it returns
 // lock.ErrUnavailable, the charge is retried in the background for a limited time.
 func (r *Reservation) Settle(ctx context.Context, tokens int64) error {
-	if tokens < 0 || tokens > maxN {
-		return fmt.Errorf("quota: Settle: %d tokens: must be from 0 to %d", tokens, int64(maxN))
+	if err := checkTokens(tokens); err != nil {
+		return err
 	}
-	for outer := r.outer; outer != nil; outer = outer.outer {
-		_ = outer.settle(ctx, tokens) // a failure is repeated and reported in the background
+	if r.outer != nil {
+		_ = r.outer.Settle(ctx, tokens) // a failure is repeated and reported in the background
 	}
-	return r.settle(ctx, tokens)
+	input := min(tokens, r.plan.estimate.Input)
+	return r.end(ctx, &Usage{Input: input, Output: tokens - input})
 }
 
-func (r *Reservation) settle(ctx context.Context, tokens int64) error {
-	return r.end(tokens, func() error {
-		return r.store.Settle(context.WithoutCancel(ctx), r.ask.subject, r.id, tokens)
-	})
-}
-
-// Cancel is like Settle, but charges neither tokens nor the request.
+// Cancel is like Settle, but charges neither tokens nor the request. After [Reservation.Add] it
+// is the same as Settle with 0 tokens, because those calls were made.
 func (r *Reservation) Cancel(ctx context.Context) error {
-	for outer := r.outer; outer != nil; outer = outer.outer {
-		_ = outer.cancel(ctx) // as in Settle
+	if r.outer != nil {
+		_ = r.outer.Cancel(ctx) // as in Settle
 	}
-	return r.cancel(ctx)
+	return r.end(ctx, nil)
 }
 
-func (r *Reservation) cancel(ctx context.Context) error {
-	return r.end(0, func() error { return r.store.Cancel(context.WithoutCancel(ctx), r.ask.subject, r.id) })
-}
-
-func (r *Reservation) end(tokens int64, tell func() error) error {
+// end settles all parts with the usage of the requested model, or cancels them if usage is nil.
+func (r *Reservation) end(ctx context.Context, usage *Usage) error {
 	r.mu.Lock()
 	if r.ended {
 		r.mu.Unlock()
 		return ErrEnded
 	}
-	r.ended, r.spent = true, tokens
+	r.ended = true
+	if usage != nil {
+		r.spent = r.spent.plus(*usage, r.plan.price)
+	}
 	r.renewal.Stop()
-	renewed := r.renewed
+	renewed, spent, cancelled := r.renewed, r.spent, usage == nil && !r.added
 	r.mu.Unlock()
 	if renewed != nil {
 		<-renewed
 	}
-	err := tell()
+	detached := context.WithoutCancel(ctx)
+	err := forEach(r.plan.parts, func(p *part) error {
+		if cancelled {
+			return p.store.Cancel(detached, p.account.Subject, r.id)
+		}
+		return p.store.Settle(detached, p.account.Subject, r.id, p.amount(spent))
+	})
 	if errors.Is(err, reservations.ErrLapsed) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		r.spent = r.ask.tokens
+		r.spent = r.plan.reserved()
 		return ErrLapsed
 	}
 	return err
 }
 
-func (r *Reservation) hasEnded() bool {
+// countedByHandler reports whether the handler has called Add, Settle or Cancel.
+func (r *Reservation) countedByHandler() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.ended
+	return r.ended || r.added
 }
 
 // used returns the charge of a reservation that has ended.
-func (r *Reservation) used() int64 {
+func (r *Reservation) used() bill {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.spent
@@ -124,13 +165,20 @@ func (r *Reservation) renew() {
 
 	ctx, cancel := context.WithTimeout(context.Background(), TTL/3)
 	defer cancel()
-	err := r.store.Renew(ctx, r.ask.subject, r.id, TTL)
+	var alive atomic.Bool // one server can lose its part while the others keep theirs
+	_ = forEach(r.plan.parts, func(p *part) error {
+		err := p.store.Renew(ctx, p.account.Subject, r.id, TTL)
+		if !errors.Is(err, reservations.ErrLapsed) {
+			alive.Store(true)
+		}
+		return err
+	})
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	close(r.renewed)
 	r.renewed = nil
-	if !r.ended && !errors.Is(err, reservations.ErrLapsed) {
+	if !r.ended && alive.Load() {
 		r.renewal.Reset(TTL / 3)
 	}
 }

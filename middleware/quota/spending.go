@@ -3,8 +3,8 @@ package quota
 import (
 	"context"
 	"net/http"
-	"slices"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/ginctx"
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/outage"
@@ -17,64 +17,82 @@ import (
 // A spending tracks one request from its estimate to its charge.
 type spending struct {
 	budget   *Budget
-	ask      ask
-	prompt   int64     // estimated input tokens
+	plan     plan
+	unpriced bool      // a cost limit applies to a request without a body or a model
 	late     *lateBody // nil if the estimate is complete before the handler runs
 	request  modelapi.Request
 	isModel  bool // the request belongs to a known model API
 	reserved *Reservation
-	stands   []reservations.Standing
 	begun    bool
 	served   *http.Request // the handler's request; nil if tokens are not limited
 	tap      *modelapi.Tap // nil if tokens are not limited
 	ended    bool          // EndResponse has run
-	charge   int64         // tokens to charge, set by EndResponse
+	charge   Usage         // tokens to charge, set by EndResponse
 }
 
 // Plan implements [middleware.Budget].
 func (b *Budget) Plan(r *http.Request, body func() ([]byte, error)) (middleware.Spending, error) {
-	limits := b.limits(r)
-	if len(limits) == 0 {
-		return nil, nil
+	s := &spending{budget: b}
+	for _, scope := range b.scopes {
+		if err := s.addScope(r, scope); err != nil {
+			return nil, err
+		}
 	}
-	if err := checkLimits(limits); err != nil {
-		return nil, err
-	}
-	subject, err := b.subject(r)
 	switch {
-	case err != nil:
-		return nil, err
-	case subject == "":
-		return nil, &keyfuncs.Error{Source: "subject", Err: keyfuncs.ErrMissing}
-	}
-	s := &spending{budget: b, ask: ask{subject: subject, limits: limits}}
-	if !s.limitsTokens() {
+	case len(s.plan.parts) == 0:
+		return nil, nil
+	case !s.plan.limitsUsage():
 		return s, nil
 	}
-	if err := s.estimate(r, body); err != nil {
+	estimate, err := s.estimate(r, body)
+	if err != nil {
 		return nil, err
 	}
+	if err := s.setPrice(r, estimate); err != nil {
+		return nil, err
+	}
+	s.plan.setEstimate(estimate)
 	return s, nil
 }
 
+func (s *spending) addScope(r *http.Request, scope Scope) error {
+	limits := scope.Limits(r)
+	if err := checkLimits(limits); err != nil || len(limits) == 0 {
+		return err
+	}
+	subject, err := scope.Subject(r)
+	switch {
+	case err != nil:
+		return err
+	case subject == "":
+		return &keyfuncs.Error{Source: inScope("subject", scope.Name), Err: keyfuncs.ErrMissing}
+	}
+	s.plan.add(Account{scope.Name, subject}, limits)
+	return nil
+}
+
+// subject returns the subject for events.
+func (s *spending) subject() string { return s.plan.parts[0].account.Subject }
+
 // Look implements [middleware.Spending].
 func (s *spending) Look(ctx context.Context) error {
-	return s.denied(s.budget.look(ctx, s.ask))
+	return s.denied(s.budget.look(ctx, &s.plan))
 }
 
 // Reserve implements [middleware.Spending].
 func (s *spending) Reserve(ctx context.Context) (event lock.Reserved, err error) {
-	s.reserved, s.stands, err = s.budget.reserve(ctx, s.ask, outage.From(ctx))
-	return lock.Reserved{Subject: s.ask.subject, Tokens: s.ask.tokens}, s.denied(err)
+	s.reserved, err = s.budget.reserve(ctx, &s.plan, outage.From(ctx))
+	return lock.Reserved{Subject: s.subject(), Tokens: s.plan.estimate.total()}, s.denied(err)
 }
 
 // Begin implements [middleware.Spending].
 func (s *spending) Begin(w http.ResponseWriter, r *http.Request) (http.ResponseWriter, *http.Request) {
 	s.begun = true
 	s.reserved.outer, _ = From(r.Context())
-	setHeaders(w.Header(), s.ask.limits, s.stands)
+	limits, standings := s.publicStandings(false)
+	setHeaders(w.Header(), limits, standings)
 	r = r.WithContext(context.WithValue(r.Context(), reservationKey{}, s.reserved))
-	if !s.limitsTokens() {
+	if !s.plan.limitsUsage() {
 		return w, r
 	}
 	if s.late != nil {
@@ -89,15 +107,32 @@ func (s *spending) Begin(w http.ResponseWriter, r *http.Request) (http.ResponseW
 	return s.tap.Wrap(w, mode), r
 }
 
-func (s *spending) limitsTokens() bool {
-	return slices.ContainsFunc(s.ask.limits, func(l Limit) bool { return l.kind == reservations.Tokens })
+// publicStandings returns the limits that the client may see, with their usage. If the request
+// was rejected, the usage excludes it, also in the parts that accepted it.
+func (s *spending) publicStandings(rejected bool) (limits []Limit, standings []reservations.Standing) {
+	for _, p := range s.plan.parts {
+		if !s.budget.isPublic(p.account) {
+			continue
+		}
+		for i, standing := range p.reply.Standings {
+			switch {
+			case !rejected, p.reply.Denied >= 0:
+			case p.limits[i].kind == reservations.Tokens:
+				standing.Spent -= p.amount(s.plan.reserved())
+			default:
+				standing.Spent--
+			}
+			limits, standings = append(limits, p.limits[i]), append(standings, standing)
+		}
+	}
+	return limits, standings
 }
 
 type reservationKey struct{}
 
 // From returns the reservation of a guarded request. ctx is the handler's context, or gin's
-// Context. The handler can settle the reservation with its own token
-// count, or cancel it if the request used nothing. Both also apply to the Budgets of outer guards.
+// Context. The handler can add model calls, settle the reservation with its own token count, or
+// cancel it if the request used nothing. These calls also apply to the Budgets of outer guards.
 func From(ctx context.Context) (*Reservation, bool) {
 	r, ok := ginctx.Value(ctx, reservationKey{}).(*Reservation)
 	return r, ok
@@ -111,10 +146,10 @@ func (s *spending) Waive() { s.begun = false }
 // before it settles on another goroutine. Only the first call has an effect.
 func (s *spending) EndResponse(cause error) {
 	if s.tap != nil && !s.ended {
-		s.prompt += s.late.extraTokens()
-		s.ended, s.charge = true, s.prompt // applies if an outer writer panics during End
+		prompt := s.plan.estimate.Input + s.late.extraTokens()
+		s.ended, s.charge = true, Usage{Input: prompt} // applies if an outer writer panics during End
 		response := s.tap.End()
-		s.charge = s.cost(response, cause)
+		s.charge = s.usage(response, prompt, cause)
 		if s.begun {
 			s.reportUncounted(response)
 		}
@@ -126,14 +161,18 @@ func (s *spending) Settle(ctx context.Context, cause error) (event lock.Settled)
 	defer func() {
 		var err error
 		if s.begun {
-			err = s.reserved.settle(ctx, s.charge)
+			err = s.reserved.end(ctx, &s.charge)
 		} else {
-			err = s.reserved.cancel(ctx)
+			err = s.reserved.end(ctx, nil)
 		}
 		if err == ErrEnded {
 			err = nil // the handler has settled it
 		}
-		event = lock.Settled{Subject: s.ask.subject, Reserved: s.ask.tokens, Tokens: s.reserved.used(), Err: err}
+		used := s.reserved.used()
+		if s.unpriced && used.tokens > 0 && used.cost() == 0 {
+			degrade.From(ctx).ReportInBackground(noModel, nil)
+		}
+		event = lock.Settled{Subject: s.subject(), Reserved: s.reserved.Tokens(), Tokens: used.tokens, Cost: used.cost(), Err: err}
 	}()
 	s.EndResponse(cause)
 	return event

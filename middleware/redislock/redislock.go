@@ -31,7 +31,7 @@ type Locker struct {
 	storeProvider
 	locks        *mutex.Locker
 	records      records.Store
-	reservations reservations.Store
+	reservations reservations.ScopedStore
 	runs         runs.Link
 	logs         runs.LogStore
 

@@ -5,6 +5,7 @@ package quotastore
 
 import (
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
 	"embed"
 	"encoding/binary"
@@ -27,6 +28,7 @@ var (
 	reserveScript = wire.NewScript(2, wire.Source(files, "reserve.lua"))
 	settleScript  = wire.NewScript(2, wire.Source(files, "settle.lua"))
 	renewScript   = wire.NewScript(2, wire.Source(files, "renew.lua"))
+	adjustScript  = wire.NewScript(2, wire.Source(files, "adjust.lua"))
 
 	kindCodes = [...]string{reservations.Requests: "r", reservations.Tokens: "t", reservations.Slots: "s"}
 )
@@ -35,17 +37,20 @@ type store struct {
 	routerFor func(subject string) *route.Router
 	pending   *pending.Queue
 	problems  *degrade.Reporter // for reservations outside a guard
+	suffix    string            // end of the key of a subject's hash
 }
 
+const quotaSuffix, costSuffix = ":quota", ":cost"
+
 // New returns a store on the router's servers. failed repeats the settlements that fail.
-func New(router *route.Router, failed *pending.Queue) reservations.Store {
-	return store{func(string) *route.Router { return router }, failed, &degrade.Reporter{Observer: router.Env.Observe}}
+func New(router *route.Router, failed *pending.Queue) reservations.ScopedStore {
+	return store{func(string) *route.Router { return router }, failed, &degrade.Reporter{Observer: router.Env.Observe}, quotaSuffix}
 }
 
 // NewQuorum returns a store that assigns each subject to one member by rendezvous
 // hashing. Processes agree on the member even if they list the addresses in a
 // different order.
-func NewQuorum(q *route.Quorum, failed *pending.Queue) reservations.Store {
+func NewQuorum(q *route.Quorum, failed *pending.Queue) reservations.ScopedStore {
 	names := make([]string, len(q.Members))
 	seen := make(map[string]int)
 	for i, srv := range q.Members {
@@ -62,7 +67,23 @@ func NewQuorum(q *route.Quorum, failed *pending.Queue) reservations.Store {
 			}
 		}
 		return best
-	}, failed, &degrade.Reporter{Observer: q.Env.Observe}}
+	}, failed, &degrade.Reporter{Observer: q.Env.Observe}, quotaSuffix}
+}
+
+func (s store) In(ns reservations.Namespace) reservations.ScopedStore {
+	s.suffix = quotaSuffix
+	if ns.Money {
+		s.suffix = costSuffix
+	}
+	if ns.Scope != "" {
+		s.suffix += "/" + ns.Scope // not a colon, because a scope can have the name "held"
+	}
+	return s
+}
+
+func (s store) Adjust(ctx context.Context, subject string, l reservations.Limit, delta int64) error {
+	_, err := s.do(ctx, node.OpSettle, subject, command(adjustScript, rand.Text(), delta, l.Name, encodeWindow(l)))
+	return err
 }
 
 func (s store) Reserve(ctx context.Context, subject string, r reservations.Reservation) (reservations.Reply, error) {
@@ -147,7 +168,7 @@ func (s store) settle(ctx context.Context, subject string, build node.BuildFunc)
 
 func (s store) do(ctx context.Context, op node.Op, subject string, build node.BuildFunc) (*node.Call, error) {
 	router := s.routerFor(subject)
-	c := &node.Call{Op: op, Key: wire.Key(router.Env.Prefix, subject, ":quota"), Build: build}
+	c := &node.Call{Op: op, Key: wire.Key(router.Env.Prefix, subject, s.suffix), Build: build}
 	return c, router.Do(ctx, router.Env.Timeouts.Call, c)
 }
 

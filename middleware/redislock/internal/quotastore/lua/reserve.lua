@@ -19,6 +19,7 @@
 -- from text, takes most of its time.
 
 -- include reservation.lua
+-- include counter.lua
 
 local tokens, ttl = tonumber(ARGV[3]), tonumber(ARGV[4])
 
@@ -53,11 +54,6 @@ for i = 7, #ARGV, 4 do
 end
 local stored = call('HMGET', KEYS[1], unpack(names))
 local exists = stored[1]
-
--- decayed returns how much of a window's total still counts, elapsed ms after its end.
-local function decayed(spent, elapsed, length)
-  return math.ceil(spent * (length - elapsed) / length - 0.5)
-end
 
 -- decay_time returns the ms after a window's end until at most room of its total counts.
 local function decay_time(spent, room, length)
@@ -126,42 +122,8 @@ for i = 2, #names do
   local counted, previous_spent, window, spent, window_end, length = slots, 0, 0, 0, 0, nil
 
   if kind ~= 's' then
-    -- Starts of the previous, the current and the next two windows. 0 means unknown.
-    local before, start, next, after
-    length = tonumber(ARGV[arg + 3])
-    if length then
-      start = now - now % length
-      before, next, after = start - length, start + length, start + 2 * length
-    else
-      local first, second, third, fourth = string.match(ARGV[arg + 3], '(%S+) (%S+) (%S+) (%S+)')
-      first, second, third, fourth = tonumber(first), tonumber(second), tonumber(third), tonumber(fourth)
-      if now < second then
-        before, start, next, after = 0, first, second, third
-      elseif now < third then
-        before, start, next, after = first, second, third, fourth
-      else
-        before, start, next, after = second, third, fourth, 0
-      end
-    end
-
-    -- Move the stored totals to the current window. If the clock was set back, store the
-    -- result immediately, so that the totals decay from now on.
     local previous_window
-    window, previous_window = 0, 0
-    if stored[i] then
-      local s, c, b, f = string.match(stored[i], '(%S+) (%S+) (%S+) (%S+)')
-      window, spent, previous_window, previous_spent = tonumber(s), tonumber(c), tonumber(b), tonumber(f)
-    end
-    if window == before then
-      previous_window, previous_spent = window, spent
-      window, spent = start, 0
-    elseif window > start and not (window == next and after ~= 0) then
-      window, previous_window = start, before
-      call('HSET', KEYS[1], name, format('%d %d %d %d', window, spent, previous_window, previous_spent))
-    elseif window < start then
-      window, spent, previous_window, previous_spent = start, 0, before, 0
-    end
-    window_end = window == next and after or next
+    window, spent, previous_window, previous_spent, window_end, length = read_counter(name, stored[i], ARGV[arg + 3])
     counted = spent
     if length and previous_spent > 0 then
       counted = spent + decayed(previous_spent, math.max(0, now - window), length)

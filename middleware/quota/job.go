@@ -1,0 +1,60 @@
+package quota
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/reqlock/reqlock/internal/outage"
+)
+
+// A Job describes work outside an HTTP request.
+type Job struct {
+	Limits   map[Account][]Limit // the accounts to charge, each with its limits
+	Model    string              // the argument for the function of [WithPrices]
+	Estimate Estimate
+}
+
+// ReserveJob reserves one request and the estimate from all limits of the job, or from none. The
+// caller must end the Reservation with Settle or Cancel. For valid arguments, the error is an
+// [ExceededError], [ErrUnknownModel], [lock.ErrUnavailable] or the cause of ctx.
+//
+// While Redis is unavailable, a [Calendar] limit causes lock.ErrUnavailable. Without one, the
+// limits are counted in this process only.
+func (b *Budget) ReserveJob(ctx context.Context, job Job) (*Reservation, error) {
+	accounts := slices.SortedFunc(maps.Keys(job.Limits), func(x, y Account) int {
+		return cmp.Or(indexOf(b.scopes, x.Scope)-indexOf(b.scopes, y.Scope), cmp.Compare(x.Subject, y.Subject))
+	})
+	p := new(plan)
+	for _, a := range accounts {
+		if err := b.checkAccount(a, job.Limits[a]...); err != nil {
+			return nil, err
+		}
+		p.add(a, job.Limits[a])
+	}
+	return b.reserveForModel(ctx, p, job.Model, job.Estimate)
+}
+
+// Reserve is like [Budget.ReserveJob] for one subject and no model. It uses the scope with the
+// empty name, or else the first scope.
+func (b *Budget) Reserve(ctx context.Context, subject string, limits []Limit, tokens int64) (*Reservation, error) {
+	a := Account{b.scopes[max(indexOf(b.scopes, ""), 0)].Name, subject}
+	if err := cmp.Or(b.checkAccount(a, limits...), checkTokens(tokens)); err != nil {
+		return nil, err
+	}
+	p := new(plan)
+	p.add(a, limits)
+	return b.reserveForModel(ctx, p, "", Estimate{Completion: tokens})
+}
+
+func (b *Budget) reserveForModel(ctx context.Context, p *plan, model string, e Estimate) (_ *Reservation, err error) {
+	if err := checkTokens(e.Prompt, max(e.Completion, 0)); err != nil {
+		return nil, err
+	}
+	if p.price, err = b.priceOf(model); err != nil && p.limitsCost() {
+		return nil, err
+	}
+	p.setEstimate(e)
+	return b.reserve(ctx, p, outage.Policy{})
+}
