@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -41,7 +42,7 @@ func postKeyed(ctx context.Context, h http.Handler, idempotencyKey string) *http
 func TestMismatchedSetUpsWarn(t *testing.T) {
 	server := redistest.Start(t)
 	store := sitetest.OpenLocks(t, server)
-	mutexes, err := redsynclock.New(server.Client())
+	mutexes, err := redsynclock.New(server.Client(), redsynclock.WithTimeout(testkit.LongTimeout))
 	require.NoError(t, err)
 	defer mutexes.Close()
 	problems := func(locks lock.Locker, opts ...middleware.Option) string {

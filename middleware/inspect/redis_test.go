@@ -21,6 +21,9 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
+// commandTimeout is shorter than testkit.LongTimeout, because TestSilentRedisGives503 waits for it.
+const commandTimeout = 2 * time.Second
+
 // An opener returns a Locker on one client, or on a quorum of several.
 type opener func(testing.TB, lock.Observer, ...redis.UniversalClient) inspecttest.Locker
 
@@ -32,9 +35,9 @@ func openRedislock(t testing.TB, observe lock.Observer, clients ...redis.Univers
 	var l *redislock.Locker
 	var err error
 	if len(clients) == 1 {
-		l, err = redislock.New(clients[0], redislock.WithObserver(observe))
+		l, err = redislock.New(clients[0], redislock.WithObserver(observe), redislock.WithTimeout(commandTimeout))
 	} else {
-		l, err = redislock.NewQuorum(clients, redislock.WithObserver(observe))
+		l, err = redislock.NewQuorum(clients, redislock.WithObserver(observe), redislock.WithTimeout(commandTimeout))
 	}
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = l.Close() })
@@ -45,9 +48,9 @@ func openRedsynclock(t testing.TB, observe lock.Observer, clients ...redis.Unive
 	var l *redsynclock.Locker
 	var err error
 	if len(clients) == 1 {
-		l, err = redsynclock.New(clients[0], redsynclock.WithObserver(observe))
+		l, err = redsynclock.New(clients[0], redsynclock.WithObserver(observe), redsynclock.WithTimeout(commandTimeout))
 	} else {
-		l, err = redsynclock.NewQuorum(clients, redsynclock.WithObserver(observe))
+		l, err = redsynclock.NewQuorum(clients, redsynclock.WithObserver(observe), redsynclock.WithTimeout(commandTimeout))
 	}
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = l.Close() })

@@ -10,10 +10,12 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
@@ -50,7 +52,7 @@ func TestH8_Commands(t *testing.T) {
 
 // Requests that look for the same record at the same time look once.
 func TestLookUpsAreShared(t *testing.T) {
-	locks, line, server := farLocks(t)
+	locks, line, server := farLocks(t, redislock.WithTimeout(testkit.LongTimeout))
 	s := serve(t, setup{locks: locks, handler: counting()})
 	s.get(key("k"))
 	line.Delay(50 * time.Millisecond) // so that others come while one looks

@@ -20,12 +20,12 @@ import (
 )
 
 // farLocks opens a Locker whose connections go through a proxy.
-func farLocks(t *testing.T) (*redislock.Locker, *redistest.Proxy, *redistest.Server) {
+func farLocks(t *testing.T, opts ...redislock.Option) (*redislock.Locker, *redistest.Proxy, *redistest.Server) {
 	t.Helper()
 	server := redistest.Start(t)
 	line := redistest.NewProxy(t, server.Addr())
 	client := redis.NewClient(&redis.Options{Addr: line.Addr()})
-	locks, err := redislock.New(client)
+	locks, err := redislock.New(client, opts...)
 	require.NoError(t, err)
 	t.Cleanup(func() { assert.NoError(t, locks.Close()); assert.NoError(t, client.Close()) })
 	return locks, line, server

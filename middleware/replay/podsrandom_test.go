@@ -1,3 +1,5 @@
+//go:build full
+
 package replay_test
 
 import (
@@ -19,10 +21,10 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 )
 
-// A18: fifty equal requests over three pods, whose clients hang up at random and come again,
+// Fifty equal requests over three pods, whose clients hang up at random and come again,
 // while a pod is killed: what they are for happens once, or they are told that nobody knows
 // whether it has. Those that get an answer get the same one.
-func TestA18_KeyedRequestsHappenOnce(t *testing.T) {
+func TestKeyedRequestsHappenOnce(t *testing.T) {
 	for _, flags := range [][]string{nil, {"-join"}} {
 		t.Run(fmt.Sprint(flags), func(t *testing.T) {
 			t.Parallel()
