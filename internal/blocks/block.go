@@ -11,7 +11,7 @@ import (
 const (
 	// Size is the number of bytes up to which a block collects small writes. Larger blocks
 	// compress slightly better, but each running response has an uncompressed block per feature.
-	Size = 16 << 10
+	Size = 12 << 10
 
 	// MaxSize is the size of the blocks into which a large write is split.
 	MaxSize = 64 << 10

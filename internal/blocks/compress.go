@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"runtime"
+	"sync"
 
 	"github.com/klauspost/compress/zstd"
 )
@@ -16,11 +17,31 @@ func (b Block) Compress() Block {
 	if b.Size < MinCompressed || b.Compressed() {
 		return b
 	}
-	frame := encoder.EncodeAll(b.Data, make([]byte, 0, b.Size/8))
-	if len(frame) > b.Size-b.Size/8 {
+	if b.Size > MaxSize {
+		b.Data = compress(b.Data)
 		return b
 	}
-	return Block{b.Size, bytes.Clone(frame), b.Flushes}
+	last := memos.Get().(*memo)
+	defer memos.Put(last)
+	if !bytes.Equal(last.input, b.Data) {
+		*last = memo{b.Data, compress(b.Data)}
+	}
+	b.Data = last.output
+	return b
+}
+
+// A memo is the latest result of compress on one processor. One write of a handler usually
+// closes equal blocks in resume, replay and join, which then share the work and the result.
+type memo struct{ input, output []byte }
+
+var memos = sync.Pool{New: func() any { return new(memo) }}
+
+func compress(p []byte) []byte {
+	frame := encoder.EncodeAll(p, make([]byte, 0, len(p)/8))
+	if len(frame) > len(p)-len(p)/8 {
+		return p
+	}
+	return bytes.Clone(frame)
 }
 
 // decode fills dst, which has b.Size bytes.

@@ -59,6 +59,7 @@ type Writer struct {
 	length   string // the Content-Length at that time
 	size     int
 	hijacked bool
+	canFlush bool // cached because a stream flushes after each event
 	writing  atomic.Bool
 }
 
@@ -121,7 +122,7 @@ func (w *Writer) ReadFrom(src io.Reader) (int64, error) {
 }
 
 func (w *Writer) FlushError() error {
-	if !supports[http.Flusher](w) && !supports[errorFlusher](w) {
+	if w.canFlush = w.canFlush || supports[http.Flusher](w) || supports[errorFlusher](w); !w.canFlush {
 		return http.ErrNotSupported
 	}
 	w.writing.Store(true)

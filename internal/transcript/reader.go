@@ -17,7 +17,8 @@ type Reader struct {
 	offset    int64 // body offset of the next byte
 	block     int   // index of the current block, counting discarded blocks
 	cursor    blocks.Cursor
-	owesFlush bool // whether a discarded block ended with a flush point that was not returned
+	plain     []byte // body of the current block from before it was packed, or nil
+	owesFlush bool   // whether a discarded block ended with a flush point that was not returned
 
 	applyDeadline   func(time.Time) error // set by OnWriteDeadline
 	deadlineVersion int
@@ -186,7 +187,7 @@ func (r *Reader) nextSpan() (blocks.Block, blocks.Span) {
 	t := r.t
 	last := t.gone + len(t.body.Blocks()) - 1
 	for r.block < t.gone || r.block < last && r.cursor.AtEnd(t.block(r.block)) {
-		r.block++
+		r.block, r.plain = r.block+1, nil
 		r.cursor.Reset()
 	}
 	if flush := r.owesFlush; flush || last < 0 {
@@ -194,5 +195,8 @@ func (r *Reader) nextSpan() (blocks.Block, blocks.Span) {
 		return blocks.Block{}, blocks.Span{Flush: flush}
 	}
 	block := t.block(r.block)
+	if r.plain != nil {
+		block.Data = r.plain
+	}
 	return block, r.cursor.Next(block)
 }

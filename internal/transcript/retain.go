@@ -6,7 +6,7 @@ import "github.com/reqlock/reqlock/internal/blocks"
 // behind decodes the blocks itself.
 const maxUnpacked = 256 << 10
 
-// pack compresses the blocks before the offset upTo that no reader is about to read. The caller
+// pack compresses the blocks before the offset upTo that all readers have reached. The caller
 // holds the mutex.
 func (t *Transcript) pack(upTo int64) {
 	end, ok := t.body.NextToPack()
@@ -16,6 +16,15 @@ func (t *Transcript) pack(upTo int64) {
 	slowest := upTo
 	for r := range t.readers {
 		slowest = min(slowest, r.offset)
+	}
+	if index := t.gone + len(t.body.Packed()); slowest < end && end-slowest < int64(t.block(index).Size) {
+		// Packing now reuses the work of replay and resume, which have just compressed the same bytes.
+		for r := range t.readers {
+			if r.block == index {
+				r.plain = t.block(index).Data
+			}
+		}
+		slowest = end
 	}
 	t.body.Pack(max(slowest, upTo-maxUnpacked))
 }
