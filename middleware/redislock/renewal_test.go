@@ -37,32 +37,18 @@ func TestLostLeaseEndsItsContextBeforeRedisDoes(t *testing.T) {
 
 func TestRenewalOutlivesTransientErrors(t *testing.T) {
 	t.Parallel()
-	server := redistest.Start(t)
-	proxy := redistest.NewProxy(t, server.Addr())
-	l := open(t, dial(t, proxy.Addr()))
-	ttl := 3 * time.Second
+	const ttl = 3 * time.Second
+	b := startBackend(t)
+	seen := new(guardtest.Events)
+	l := openWarm(t, b.Server, b.line, redislock.WithObserver(seen.Observe))
 	lease := acquire(t, l, "key", lock.Options{TTL: ttl})
-	monitor := server.Monitor(t)
-	renewed := func() (n int) {
-		for _, c := range monitor.Calls().TopLevel().Named("evalsha", "eval") {
-			if c.Args[2] == "3" { // keys
-				n++
-			}
-		}
-		return n
-	}
-	for range 2 {
-		proxy.Refuse(true) // when the next renewal is due, for less than the lease has left
-		proxy.CutAll()
-		refused := time.NewTimer(ttl / 3)
-		<-refused.C
-		proxy.Refuse(false)
-		before := renewed()
-		require.Eventually(t, func() bool { return renewed() > before }, patience, time.Millisecond)
-	}
-	require.NoError(t, lease.Context().Err())
-	require.Eventually(t, func() bool { return tryFree(t, l) }, patience, time.Millisecond)
-	require.NoError(t, lease.Release(t.Context()))
+	firstTTL := time.After(ttl)
+	refused.begin(t, b)
+	guardtest.Await[lock.BackendFailed](t, seen) // the first renewal has failed
+	refused.over(t, b)
+	<-firstTTL
+	eventually(t, func() bool { return tryFree(t, l) })
+	release(t, lease)
 }
 
 func TestRenewalStopsBeforeRelease(t *testing.T) {
