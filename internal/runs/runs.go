@@ -18,6 +18,9 @@ type Link interface {
 	// of a Stream and, except in a Cluster, ErrUnheard.
 	Send(ctx context.Context, m Message) error
 
+	// Timeout returns the time limit of one command.
+	Timeout() time.Duration
+
 	// Here reports whether a run belongs, or belonged, to this Locker.
 	Here(run string) bool
 

@@ -17,7 +17,8 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 )
 
-// answerWithin is the time in which another process must accept a follower.
+// answerWithin is the time in which another process must accept a follower, unless the Locker's
+// timeout is longer. The reply is a command too.
 const answerWithin = 500 * time.Millisecond
 
 // maxBlock is how long one read of a stream waits.
@@ -80,7 +81,7 @@ func (s *source) ask() error {
 	if err := s.say(ctx, verbFollow); err != nil {
 		return err
 	}
-	entries, err := s.others.Stream(s.key, s.id).Read(ctx, 0, answerWithin)
+	entries, err := s.others.Stream(s.key, s.id).Read(ctx, 0, max(answerWithin, s.others.Timeout()))
 	switch {
 	case err != nil:
 		return err

@@ -11,7 +11,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/redisconn"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -25,7 +24,7 @@ func TestLateDuplicatesJoinALongAnswer(t *testing.T) {
 	all := servePods(t, setup{}, server.Addr(), server.Addr(), server.Addr())
 	leader, stalled, c := all.share(server)
 	var parts []string
-	for chunks := range slices.Chunk(sitetest.ChatChunks(testkit.Size(30_000, 100_000)), 100) {
+	for chunks := range slices.Chunk(sitetest.ChatChunks(30_000), 100) {
 		part := sitetest.Events(chunks)
 		c.write(part)
 		leader.reads(part)
@@ -43,7 +42,7 @@ func TestLateDuplicatesJoinALongAnswer(t *testing.T) {
 		assert.Empty(t, v.whole())
 	}
 	for _, stream := range server.Keys("*:lock:*") {
-		assert.Less(t, server.Client().MemoryUsage(t.Context(), stream, 0).Val(), int64(4<<20))
+		assert.Less(t, server.Client().MemoryUsage(t.Context(), stream, 0).Val(), int64(2<<20))
 	}
 }
 

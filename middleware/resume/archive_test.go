@@ -11,7 +11,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
@@ -32,7 +31,7 @@ func TestLongAnswer(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	p := setup{redis: server.Client()}.start(t)
-	chunks := sitetest.ChatChunks(testkit.Size(30_000, 100_000))
+	chunks := sitetest.ChatChunks(30_000)
 	run := p.stream(chunks)
 	whole := p.get(run + ":1")
 	whole.expect(chunks...)

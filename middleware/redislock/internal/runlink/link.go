@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/reqlock/reqlock/internal/runs"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/inbox"
@@ -40,6 +41,8 @@ func (l *link) AddReceiver(r runs.Receiver) {
 	defer l.mu.Unlock()
 	l.receivers = append(l.receivers, r)
 }
+
+func (l *link) Timeout() time.Duration { return l.router.Env.Timeouts.Step }
 
 func (l *link) Here(run string) bool {
 	address, _, _ := inbox.ParseToken(run)
