@@ -124,5 +124,7 @@ func TestResumableMessageIsAnsweredOnTheFallback(t *testing.T) {
 	p := startPod(t, "-redis", srv.Addr(), "-resume", "-model-delay", "0", "-fallback", "local")
 	srv.Kill()
 	c := call{user: "bob", prompt: "hello", stream: true}
-	requireAnswered(t, c, c.send(t, p.url), "leader")
+	a := c.send(t, p.url)
+	a.body = eventIDs.ReplaceAllString(a.body, "") // The IDs become usable if Redis returns in time.
+	requireAnswered(t, c, a, "leader")
 }
