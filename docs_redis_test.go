@@ -49,6 +49,11 @@ func _(rdb *redis.Client) (lock.Locker, error) {
 	return locks, err
 }
 
+func _(rdb *redis.Client) (lock.Locker, error) {
+	locks, err := redislock.New(rdb, redislock.WithSingleShard())
+	return locks, err
+}
+
 func _(db *sql.DB, r *http.Request) (sql.Result, error) {
 	lease, _ := lock.From(r.Context())
 	result, err := db.ExecContext(r.Context(),

@@ -87,6 +87,7 @@ func answer(ask model) gin.HandlerFunc {
 			return
 		}
 		c.Header("Content-Type", "text/event-stream")
+		c.Header("X-Accel-Buffering", "no") // Otherwise nginx delays the events.
 		c.Stream(func(io.Writer) bool {
 			text, err := next()
 			switch {
