@@ -29,6 +29,7 @@ var (
 // concurrent use. It keeps a few bytes for each guard, so do not create guards per request.
 type Metrics struct {
 	requests, tokens, fallbackLeases *prometheus.CounterVec
+	cost, quotaDenials               *prometheus.CounterVec
 	degraded                         *prometheus.CounterVec
 	wait, hold                       *prometheus.HistogramVec
 	held, fallback                   *prometheus.GaugeVec
@@ -50,6 +51,12 @@ func New() *Metrics {
 		tokens: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "reqlock_tokens_total", Help: "Model tokens charged to quotas.",
 		}, byRoute),
+		cost: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "reqlock_cost_total", Help: "Money charged to quotas, in the currency of the prices.",
+		}, byRoute),
+		quotaDenials: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "reqlock_quota_denials_total", Help: "Requests that exceeded a limit of a quota scope.",
+		}, []string{"route", "scope"}),
 		fallbackLeases: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "reqlock_fallback_leases_total", Help: "Leases that the fallback granted.",
 		}, byRoute),
@@ -144,7 +151,7 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 
 func (m *Metrics) collectors() []prometheus.Collector {
 	return append([]prometheus.Collector{
-		m.requests, m.tokens, m.fallbackLeases, m.wait, m.hold, m.held, m.fallback,
+		m.requests, m.tokens, m.cost, m.quotaDenials, m.fallbackLeases, m.wait, m.hold, m.held, m.fallback,
 		m.degraded, m.lost, m.expired, m.backendFailures, m.backendsDown,
 	}, m.memory...)
 }

@@ -189,6 +189,23 @@ func TestEveryDegradedRequestIsCountedAndOneIsLogged(t *testing.T) {
 	assert.Equal(t, 1, strings.Count(logged.String(), "body_consumed"), logged.String())
 }
 
+func TestCostAndDenialsByScope(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, locks := metrics.New(), memlock.New()
+		limits := func(*http.Request) []quota.Limit {
+			return []quota.Limit{quota.Cost(1e9, time.Hour), quota.Requests(1, time.Hour)}
+		}
+		budget, err := quota.For(locks, []quota.Scope{{Name: "team", Subject: keyfuncs.Path, Limits: limits}},
+			quota.WithPrices(func(string) (quota.Price, bool) { return quota.Price{Input: 5e11, Output: 1e12}, true }))
+		require.NoError(t, err)
+		h := guarded(m, locks, slow, middleware.WithQuota(budget))
+		post(t.Context(), h)
+		post(t.Context(), h)
+		byTeam := strings.TrimSuffix(route, "}") + `,scope="team"}`
+		assert.Subset(t, scrape(t, m), samples{"cost_total" + route: 5.5, "quota_denials_total" + byTeam: 1})
+	})
+}
+
 func TestTokensAreTheActualUsage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := metrics.New()

@@ -13,6 +13,8 @@ var commonOutcomes = []string{"served", "joined", "replayed", "busy", "queue_ful
 // routeSeries are the series of one route. Keeping them avoids most label look-ups.
 type routeSeries struct {
 	requests               *prometheus.CounterVec // by outcome
+	quotaDenials           *prometheus.CounterVec // by scope
+	cost                   prometheus.Counter
 	tokens, fallbackLeases prometheus.Counter
 	wait, hold             prometheus.Observer
 	held, fallback         prometheus.Gauge
@@ -25,6 +27,8 @@ func (m *Metrics) seriesOf(route *telemetry.Route) *routeSeries {
 	labels := prometheus.Labels{"route": route.Name}
 	s := &routeSeries{
 		requests:       m.requests.MustCurryWith(labels),
+		quotaDenials:   m.quotaDenials.MustCurryWith(labels),
+		cost:           m.cost.With(labels),
 		tokens:         m.tokens.With(labels),
 		fallbackLeases: m.fallbackLeases.With(labels),
 		wait:           m.wait.With(labels),
@@ -60,5 +64,10 @@ func (s *routeSeries) record(d *telemetry.Details, e lock.Event) {
 		s.hold.Observe(e.Hold.Seconds())
 	case lock.Settled:
 		s.tokens.Add(float64(max(e.Tokens, 0))) // a counter panics on a negative value
+		s.cost.Add(float64(max(e.Cost, 0)) / 1e6)
+	case lock.Denied:
+		if e.Reason == "rate_limit_exceeded" || e.Reason == "insufficient_quota" {
+			s.quotaDenials.WithLabelValues(e.Scope).Inc()
+		}
 	}
 }

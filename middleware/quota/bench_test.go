@@ -169,3 +169,32 @@ func BenchmarkDenial(b *testing.B) {
 		}
 	}
 }
+
+// BenchmarkScopes reserves and settles over a slow link, and reports the time in round trips.
+// Each scope limits tokens and money.
+func BenchmarkScopes(b *testing.B) {
+	line := redistest.NewProxy(b, redistest.Start(b).Addr())
+	client := redis.NewClient(&redis.Options{Addr: line.Addr()})
+	defer client.Close()
+	locks, err := redislock.New(client)
+	require.NoError(b, err)
+	defer locks.Close()
+	budget := budgetFor(b, locks, threeScopes(plenty, plenty))
+	line.Delay(5 * time.Millisecond)
+	job := quota.Job{Model: "flat", Limits: make(map[quota.Account][]quota.Limit)}
+	for i, account := range []quota.Account{userAccount, teamAccount, serviceAccount} {
+		job.Limits[account] = []quota.Limit{plenty, quota.Tokens(1e9, month)}
+		b.Run(fmt.Sprint(i+1), func(b *testing.B) {
+			var pings time.Duration
+			for b.Loop() {
+				r, err := budget.ReserveJob(b.Context(), job)
+				require.NoError(b, err)
+				require.NoError(b, r.Settle(b.Context(), 1))
+				start := time.Now()
+				require.NoError(b, client.Ping(b.Context()).Err())
+				pings += time.Since(start)
+			}
+			b.ReportMetric(float64(b.Elapsed()-pings)/float64(pings), "round-trips/op")
+		})
+	}
+}

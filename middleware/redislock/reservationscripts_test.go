@@ -21,9 +21,9 @@ import (
 
 // quotaScripts calls the scripts of reservations by hand, with the time as an argument.
 type quotaScripts struct {
-	t                      testing.TB
-	client                 *redis.Client
-	reserve, settle, renew string // sources
+	t                              testing.TB
+	client                         *redis.Client
+	reserve, settle, renew, adjust string // sources
 }
 
 func learnQuotaScripts(t *testing.T, server *redistest.Server) quotaScripts {
@@ -35,9 +35,10 @@ func learnQuotaScripts(t *testing.T, server *redistest.Server) quotaScripts {
 	require.NoError(t, err)
 	require.NoError(t, s.Renew(t.Context(), "learn", r.ID, r.TTL))
 	require.NoError(t, s.Settle(t.Context(), "learn", r.ID, 0))
+	require.NoError(t, s.(reservations.ScopedStore).Adjust(t.Context(), "learn", reservations.Limit{Name: "learn", Length: time.Minute}, 0))
 	calls := monitor.Stop().TopLevel().Named("eval")
-	require.Len(t, calls, 3)
-	return quotaScripts{t, server.Client(), calls[0].Args[1], calls[2].Args[1], calls[1].Args[1]}
+	require.Len(t, calls, 4)
+	return quotaScripts{t, server.Client(), calls[0].Args[1], calls[2].Args[1], calls[1].Args[1], calls[3].Args[1]}
 }
 
 func (s quotaScripts) do(script, subject string, now int64, args ...any) any {
@@ -52,16 +53,7 @@ func (s quotaScripts) doReserve(subject string, now int64, r reservations.Reserv
 	s.t.Helper()
 	args := []any{r.ID, r.Tokens, r.TTL.Milliseconds(), map[bool]string{true: "look"}[look]}
 	for _, l := range r.Limits {
-		var window []string
-		switch {
-		case l.Length > 0:
-			window = append(window, fmt.Sprint(l.Length.Milliseconds()))
-		case l.Kind != reservations.Slots:
-			for _, begins := range l.Calendar {
-				window = append(window, fmt.Sprint(begins.UnixMilli()))
-			}
-		}
-		args = append(args, "rts"[l.Kind:l.Kind+1], l.Name, l.N, strings.Join(window, " "))
+		args = append(args, "rts"[l.Kind:l.Kind+1], l.Name, l.N, windowArgument(l))
 	}
 	fields := s.do(s.reserve, subject, now, args...).([]any)
 	ms := func(i int) time.Duration {
@@ -75,6 +67,19 @@ func (s quotaScripts) doReserve(subject string, now int64, r reservations.Reserv
 		reply.Standings = append(reply.Standings, reservations.Standing{Spent: fields[i].(int64), Reset: ms(i + 1)})
 	}
 	return reply
+}
+
+func windowArgument(l reservations.Limit) string {
+	var window []string
+	switch {
+	case l.Length > 0:
+		window = append(window, fmt.Sprint(l.Length.Milliseconds()))
+	case l.Kind != reservations.Slots:
+		for _, begins := range l.Calendar {
+			window = append(window, fmt.Sprint(begins.UnixMilli()))
+		}
+	}
+	return strings.Join(window, " ")
 }
 
 // The scripts do what the model does, whatever is asked, and however the clock jumps.
@@ -115,7 +120,7 @@ func compare(t *rapid.T, scripts quotaScripts, subject string) {
 		}
 		return l
 	}
-	for range rapid.IntRange(10, 60).Draw(t, "steps") {
+	for step := range rapid.IntRange(10, 60).Draw(t, "steps") {
 		if rapid.IntRange(0, 9).Draw(t, "jumps") > 0 {
 			now += rapid.SampledFrom([]int64{1, 1, 10}).Draw(t, "pace") * rapid.Int64Range(0, 30_000).Draw(t, "later")
 		} else {
@@ -126,7 +131,7 @@ func compare(t *rapid.T, scripts quotaScripts, subject string) {
 		if len(ids) > 0 {
 			id = rapid.SampledFrom(ids[max(0, len(ids)-4):]).Draw(t, "id") // they lapse
 		}
-		switch what := rapid.SampledFrom([]string{"reserve", "reserve", "again", "look", "settle", "settle", "cancel", "renew"}).Draw(t, "what"); what {
+		switch what := rapid.SampledFrom([]string{"reserve", "reserve", "again", "look", "settle", "settle", "cancel", "renew", "adjust"}).Draw(t, "what"); what {
 		case "reserve", "again", "look":
 			if what != "again" {
 				id = fmt.Sprint("id", len(ids))
@@ -157,6 +162,22 @@ func compare(t *rapid.T, scripts quotaScripts, subject string) {
 		case "settle":
 			tokens := rapid.Int64Range(0, 30).Draw(t, "tokens")
 			require.Equal(t, gone(model.Settle(now, id, tokens)), scripts.do(scripts.settle, subject, now, id, tokens))
+		case "adjust":
+			l := rapid.SampledFrom([]reservations.Limit{
+				limit("requests/60", reservations.Requests, time.Minute),
+				limit("tokens/90", reservations.Tokens, 90*time.Second),
+				limit("tokens/day", reservations.Tokens, 0),
+			}).Draw(t, "limit")
+			delta := rapid.SampledFrom([]int64{-reservations.Everything, -7, -1, 0, 30}).Draw(t, "delta")
+			model.Adjust(now, l, delta)
+			id = fmt.Sprint("adjust", step)
+			for range 2 { // the repeat must have no effect
+				scripts.do(scripts.adjust, subject, now, id, delta, l.Name, windowArgument(l))
+			}
+			// The model needs no ID, and an ID occupies a slot after the clock jumps back.
+			require.NoError(t, scripts.client.ZRem(t.Context(), "reqlock:{"+subject+"}:quota:held", id).Err())
+			r := reservations.Reservation{ID: "look", TTL: time.Minute, Limits: []reservations.Limit{l}}
+			require.Equal(t, model.Reserve(now, r, true), scripts.doReserve(subject, now, r, true))
 		case "cancel":
 			require.Equal(t, gone(model.Cancel(now, id)), scripts.do(scripts.settle, subject, now, id, ""))
 		case "renew":
