@@ -13,6 +13,9 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
+
+	"github.com/reqlock/reqlock/examples/chatserver/pricelist"
+	"github.com/reqlock/reqlock/middleware/quota"
 )
 
 // config contains the flag values. usage.go describes them.
@@ -35,6 +38,7 @@ type config struct {
 	replayPrompts bool
 	resume        bool
 	limits        limits
+	money         money
 }
 
 // A lockerKind selects the Locker.
@@ -69,6 +73,12 @@ type limits struct {
 	tokensPerMinute   int64
 	tokensPerMonth    int64
 	concurrent        int64
+}
+
+// money contains the prices and the monthly cost limits. Zero means no limit.
+type money struct {
+	prices         map[string]quota.Price
+	perUser, total quota.Micros
 }
 
 const (
@@ -106,6 +116,9 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	flags.Func("tokens-per-minute", "", limitFlag(&c.limits.tokensPerMinute))
 	flags.Func("tokens-per-month", "", limitFlag(&c.limits.tokensPerMonth))
 	flags.Func("max-concurrent", "", limitFlag(&c.limits.concurrent))
+	flags.Func("cost-per-month", "", parsedFlag(&c.money.perUser, pricelist.ParseAmount))
+	flags.Func("service-cost-per-month", "", parsedFlag(&c.money.total, pricelist.ParseAmount))
+	flags.Func("prices", "", parsedFlag(&c.money.prices, pricelist.Read))
 	if err := flags.Parse(args); err != nil {
 		return config{}, err
 	}
@@ -115,6 +128,9 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	}
 	if err := checkAddr(c.listen); err != nil {
 		errs = append(errs, fmt.Errorf("-listen %q: %w", c.listen, err))
+	}
+	if c.money.prices == nil && (c.money.perUser > 0 || c.money.total > 0) {
+		errs = append(errs, errors.New("a cost limit requires -prices"))
 	}
 	if c.redisTimeout < time.Millisecond || c.redisTimeout > time.Hour {
 		errs = append(errs, errors.New("-redis-timeout: must be 1ms to 1h"))
@@ -161,6 +177,13 @@ func choiceFlag[T ~string](value *T, choices ...T) func(string) error {
 		}
 		last := len(names) - 1
 		return fmt.Errorf("must be %s or %s", strings.Join(names[:last], ", "), names[last])
+	}
+}
+
+func parsedFlag[T any](value *T, parse func(string) (T, error)) func(string) error {
+	return func(s string) (err error) {
+		*value, err = parse(s)
+		return err
 	}
 }
 

@@ -1,9 +1,8 @@
 package main
 
 import (
-	"errors"
+	"io"
 	"net/http"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
@@ -17,7 +16,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/metrics"
-	"github.com/reqlock/reqlock/middleware/quota"
 	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 	"github.com/reqlock/reqlock/middleware/replay"
@@ -71,25 +69,18 @@ func newInspector(locks lock.Locker) (http.Handler, error) {
 	return inspect.New(locks, inspect.Loopback, inspect.WithActions())
 }
 
-// newLockers returns the Locker that -locker selects, and the store for
-// quotas. Call closeAll after the HTTP server has shut down.
-func newLockers(rdb *redis.Client, c config, observe lock.Observer) (locks lock.Locker, store *redislock.Locker, closeAll func() error, err error) {
-	opts := []redislock.Option{redislock.WithObserver(observe), redislock.WithTimeout(c.redisTimeout)}
-	if c.locker == lockerQueue {
-		opts = append(opts, redislock.WithExpiryEvents())
+// A locker must be closed after the HTTP server has shut down.
+type locker interface {
+	lock.Locker
+	io.Closer
+}
+
+// newLocker returns the Locker that -locker selects.
+func newLocker(rdb *redis.Client, c config, observe lock.Observer) (locker, error) {
+	if c.locker == lockerRedsync {
+		return redsynclock.New(rdb, redsynclock.WithObserver(observe), redsynclock.WithTimeout(c.redisTimeout), redsynclock.WithExpiryEvents())
 	}
-	store, err = redislock.New(rdb, opts...)
-	if err != nil {
-		return nil, nil, nil, err
-	}
-	if c.locker == lockerQueue {
-		return store, store, store.Close, nil
-	}
-	mutexes, err := redsynclock.New(rdb, redsynclock.WithObserver(observe), redsynclock.WithTimeout(c.redisTimeout), redsynclock.WithExpiryEvents())
-	if err != nil {
-		return nil, nil, nil, errors.Join(err, store.Close())
-	}
-	return mutexes, store, func() error { return errors.Join(mutexes.Close(), store.Close()) }, nil
+	return redislock.New(rdb, redislock.WithObserver(observe), redislock.WithTimeout(c.redisTimeout), redislock.WithExpiryEvents())
 }
 
 // guards share one Locker and the same stores, so they exclude each other and
@@ -100,15 +91,20 @@ type guards struct {
 	resumable *middleware.Guard // for answers that continue
 	byPath    *middleware.Guard // for the stop and stream routes
 	resumeAll bool              // whether every streamed answer is resumable
+	budget    budget
 }
 
-// newGuards keeps responses and streams in the stores of locks.
-func newGuards(locks lock.Locker, store *redislock.Locker, c config, observe lock.Observer) (g guards, err error) {
+// newGuards keeps responses, streams and quotas in the stores of locks.
+func newGuards(locks lock.Locker, c config, observe lock.Observer) (g guards, err error) {
 	g.resumeAll = c.resume
-	opts, err := guardOptions(locks, store, c, observe)
+	opts, err := guardOptions(locks, c, observe)
 	if err != nil {
 		return guards{}, err
 	}
+	if g.budget, err = newBudget(locks, c.limits, c.money); err != nil {
+		return guards{}, err
+	}
+	opts = append(opts, middleware.WithQuota(g.budget.Budget))
 	streams, err := resume.For(locks)
 	if err != nil {
 		return guards{}, err
@@ -127,7 +123,7 @@ func newGuards(locks lock.Locker, store *redislock.Locker, c config, observe loc
 }
 
 // guardOptions converts the flags to the options that all guards have.
-func guardOptions(locks lock.Locker, store *redislock.Locker, c config, observe lock.Observer) ([]middleware.Option, error) {
+func guardOptions(locks lock.Locker, c config, observe lock.Observer) ([]middleware.Option, error) {
 	sharer, err := join.For(locks) // Only redislock joins requests across processes.
 	if err != nil {
 		return nil, err
@@ -169,24 +165,5 @@ func guardOptions(locks lock.Locker, store *redislock.Locker, c config, observe 
 		}
 		opts = append(opts, middleware.WithReplay(recorder))
 	}
-	if limits := c.limits.enabled(); len(limits) > 0 {
-		// A real service would look up the user's plan here.
-		plan := func(*http.Request) []quota.Limit { return limits }
-		opts = append(opts, middleware.WithQuota(quota.New(store, userKey, plan)))
-	}
 	return opts, nil
-}
-
-// enabled returns the limits whose flags are set.
-func (l limits) enabled() (all []quota.Limit) {
-	add := func(n int64, limit quota.Limit) {
-		if n > 0 {
-			all = append(all, limit)
-		}
-	}
-	add(l.requestsPerMinute, quota.Requests(l.requestsPerMinute, time.Minute))
-	add(l.tokensPerMinute, quota.Tokens(l.tokensPerMinute, time.Minute))
-	add(l.tokensPerMonth, quota.Tokens(l.tokensPerMonth, quota.PerMonth(nil)))
-	add(l.concurrent, quota.Concurrent(l.concurrent))
-	return all
 }

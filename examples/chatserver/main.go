@@ -64,17 +64,17 @@ func run(ctx context.Context, c config, out io.Writer) error {
 		return err
 	}
 	defer closeRedis()
-	demo := &page.Page{Policy: string(c.policy), Wait: c.wait, Fallback: string(c.fallback), ReplayPrompts: c.replayPrompts}
+	demo := &page.Page{Policy: string(c.policy), Wait: c.wait, Fallback: string(c.fallback), ReplayPrompts: c.replayPrompts, Priced: c.money.prices != nil}
 	observe, metricsHandler := newMetrics()
-	locks, store, closeLockers, err := newLockers(rdb, c, func(ctx context.Context, e lock.Event) {
+	locks, err := newLocker(rdb, c, func(ctx context.Context, e lock.Event) {
 		demo.Observe(e)
 		observe(ctx, e)
 	})
 	if err != nil {
 		return err
 	}
-	defer closeLockers()
-	g, err := newGuards(locks, store, c, observe)
+	defer locks.Close()
+	g, err := newGuards(locks, c, observe)
 	if err != nil {
 		return err
 	}

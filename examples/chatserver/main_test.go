@@ -80,9 +80,8 @@ func memoryHandler(t *testing.T, b backend, wait time.Duration) http.Handler {
 
 func newHandler(t *testing.T, locks lock.Locker, b backend, c config) http.Handler {
 	t.Helper()
-	store, _ := locks.(*redislock.Locker)
 	observe, metrics := newMetrics()
-	g, err := newGuards(locks, store, c, observe)
+	g, err := newGuards(locks, c, observe)
 	require.NoError(t, err)
 	inspector, err := newInspector(locks)
 	require.NoError(t, err)

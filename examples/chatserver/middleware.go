@@ -24,7 +24,7 @@ func logRequest(c *gin.Context) {
 	c.Request = c.Request.WithContext(context.WithValue(c.Request.Context(), reasonKey{}, &reason))
 	defer func() {
 		r := c.Request
-		if r.URL.Path == "/healthz" || r.URL.Path == "/metrics" || r.URL.Path == page.StatusPath {
+		if r.URL.Path == "/healthz" || r.URL.Path == "/metrics" || r.URL.Path == "/v1/usage" || r.URL.Path == page.StatusPath {
 			return // Polling would flood the log.
 		}
 		attrs := []any{"method", r.Method, "path", fmt.Sprintf("%.256s", r.URL.Path), "status", c.Writer.Status(), "took", time.Since(start).Round(time.Millisecond)}

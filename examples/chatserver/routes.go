@@ -37,6 +37,7 @@ func newRouter(b backend, g guards, demo *page.Page, metrics, inspector http.Han
 	router.POST("/v1/chat/completions", validate(b), guardMessage(g), complete(b))
 	router.POST("/v1/sessions/:session/stop", decodeBody, ginlock.Stop(g.byPath))
 	router.GET("/v1/sessions/:session/stream", ginlock.Resume(g.byPath))
+	router.GET("/v1/usage", gin.WrapF(g.budget.serveUsage))
 	router.GET("/v1/models", gin.WrapF(b.Models))
 	router.GET("/healthz", func(c *gin.Context) { c.String(http.StatusOK, "ok\n") })
 	router.GET("/metrics", gin.WrapH(metrics))

@@ -52,6 +52,13 @@ Limits per user (default 0, which means no limit):
   -tokens-per-month n     tokens per calendar month in UTC
   -max-concurrent n       sessions that are answered concurrently
 
+Money (a limit of 0, the default, means no limit):
+  -prices file            prices per million tokens, in the format of
+                          examples/chatserver/prices.csv; other models get 400
+  -cost-per-month amount  limit per user and calendar month in UTC, such as 2.50
+  -service-cost-per-month amount
+                          the same for all users together
+
 Clients name their user and session in X-User-ID and X-Session-ID. This example
 does not authenticate them. See examples/chatserver/README.md for details.
 `

@@ -28,6 +28,7 @@ export function newID() {
 //
 //   onStart(role)            a response begins: leader, queued, joined, replayed or resumed
 //   onToken(text, eventID)   an event has arrived; text can be empty
+//   onUsage(usage)           optional; the token counts have arrived
 //   onReconnect()            optional; the connection is broken
 export async function chat(request) {
   let lastEventID = request.lastEventID;
@@ -42,7 +43,7 @@ export async function chat(request) {
       const resumed = await resume(request, lastEventID);
       const response = resumed ?? (await post(request));
       request.onStart(resumed ? "resumed" : roleOf(response));
-      if (response.status !== 204) await readAnswer(response.body, onToken);
+      if (response.status !== 204) await readAnswer(response.body, onToken, request.onUsage);
       return;
     } catch (err) {
       if (!lastEventID || !temporary(err)) throw err;
@@ -75,12 +76,13 @@ function sleep(ms, signal) {
   });
 }
 
-async function readAnswer(body, onToken) {
+async function readAnswer(body, onToken, onUsage) {
   let finished = false; // Some providers omit [DONE].
   for await (const { id, data } of events(body)) {
     if (data === "[DONE]") return;
     const chunk = parse(data);
     if (chunk.error) throw new ChatError(String(chunk.error.message), { code: String(chunk.error.code ?? "") });
+    if (chunk.usage) onUsage?.(chunk.usage);
     onToken(chunk.choices?.[0]?.delta?.content ?? "", id);
     finished ||= Boolean(chunk.choices?.[0]?.finish_reason);
   }
@@ -92,6 +94,11 @@ export async function models() {
   const response = await fetch("/v1/models");
   if (!response.ok) throw await responseError(response);
   return (await response.json()).data.map((m) => String(m.id));
+}
+
+// usage resolves to the user's balances and the prices.
+export async function usage(request) {
+  return (await call("/v1/usage", request, {})).json();
 }
 
 // stop interrupts the running answer of a session, for all its clients.
@@ -118,7 +125,8 @@ function post(request) {
   const { id = newID(), session, model, messages } = request;
   const headers = { "Content-Type": "application/json", [resumableHeader]: id };
   if (session) headers["X-Session-ID"] = session;
-  const body = JSON.stringify({ model, messages, stream: true });
+  const options = request.onUsage ? { include_usage: true } : undefined;
+  const body = JSON.stringify({ model, messages, stream: true, stream_options: options });
   return call("/v1/chat/completions", request, { method: "POST", headers, body });
 }
 

@@ -1,4 +1,5 @@
 import { models } from "/page/api.js";
+import { checkBalance } from "/page/budget.js";
 import { Message, newTurn } from "/page/message.js";
 import { race } from "/page/race.js";
 import { checkStatus } from "/page/status.js";
@@ -57,6 +58,7 @@ async function answerLastTurn() {
   await running.run();
   running = null;
   setRunning(false);
+  checkBalance();
   if (turn.state !== "complete") checkStatus();
 }
 
@@ -90,11 +92,13 @@ for (const id of ["user", "session", "model"]) {
 for (const button of document.querySelectorAll("[data-race]")) {
   button.addEventListener("click", () => race(button.dataset.race, $("model").value.trim()));
 }
+$("user").addEventListener("input", checkBalance);
 addEventListener("online", answerLastTurn);
 
 show();
 answerLastTurn();
 checkStatus();
+checkBalance();
 try {
   const names = await models();
   for (const name of names) {

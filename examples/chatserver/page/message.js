@@ -1,4 +1,5 @@
 import { chat, ChatError, ConnectionError, newID, stop, stopOwn } from "/page/api.js";
+import { costNote, priced } from "/page/budget.js";
 import { answering, explain, timing } from "/page/words.js";
 
 // newTurn returns the stored form of a question and its answer. The state is
@@ -53,12 +54,13 @@ export class Message {
         if (token) first ||= performance.now() - start;
         this.#update({ answer: turn.answer + token, lastEventID });
       },
+      onUsage: priced ? (usage) => this.#update({ usage }) : undefined,
       onReconnect: () => {
         this.#begun = false;
         this.#update({ note: "reconnecting…" });
       },
     });
-    return timing(role, waited, first, performance.now() - start);
+    return timing(role, waited, first, performance.now() - start) + costNote(role, turn);
   }
 
   // stop interrupts the answer on the server, because a disconnect does not end it.

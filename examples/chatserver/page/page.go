@@ -31,6 +31,7 @@ type Page struct {
 	Wait          time.Duration
 	Fallback      string
 	ReplayPrompts bool
+	Priced        bool // whether the page shows costs
 
 	mu          sync.Mutex
 	failed      int       // number of Redis servers that are unavailable

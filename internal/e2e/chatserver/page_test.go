@@ -39,6 +39,17 @@ func TestPageChats(t *testing.T) {
 	b.until(`document.querySelector(".assistant p").textContent.includes("message 1 of")`)
 }
 
+func TestPageShowsCosts(t *testing.T) {
+	parallel(t)
+	b := openPage(t, startPod(t, "-prices", "../../../examples/chatserver/prices.csv", "-cost-per-month", "1"))
+	const balance = `document.querySelector("#balance").textContent`
+	b.until(balance + ` === "This month: 0.00 spent, 1.00 left."`)
+	b.say("hello")
+	b.until(`document.querySelector(".assistant small").textContent.includes(", cost ")`)
+	_, cost, _ := strings.Cut(b.texts(".assistant small")[0], ", cost ")
+	b.until(balance + `.startsWith("This month: ` + cost + ` spent, 0.99")`)
+}
+
 func TestPageShowsConnectionErrors(t *testing.T) {
 	parallel(t)
 	p := startPod(t, "-model-delay", "1h")
