@@ -37,6 +37,7 @@ var workloads = []workload{
 	{history.Requests, "requests", 500 * time.Millisecond, 2, spend},
 	{history.Rate, "rate", 500 * time.Millisecond, 2, spend},
 	{history.Tokens, "tokens", 500 * time.Millisecond, 2, spend},
+	{history.Cost, "cost", 500 * time.Millisecond, 2, spend},
 	{history.Concurrent, "concurrent", 500 * time.Millisecond, 6, spend},
 }
 

@@ -62,7 +62,7 @@ func (s scenario) deploy(t *testing.T, redis *redistest.Server) *deployment {
 		chat.ServeHTTP(w, r)
 	})
 	d.a = d.startPod(redis, h)
-	if d.b = d.a; d.a.store != nil {
+	if d.b = d.a; d.a.shared {
 		d.b = d.startPod(redis, h)
 	}
 	// After a failure, a handler without clients would block the shutdown.

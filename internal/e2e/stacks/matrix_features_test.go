@@ -17,7 +17,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/quota"
-	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 	"github.com/reqlock/reqlock/middleware/replay"
 	"github.com/reqlock/reqlock/middleware/resume"
@@ -80,9 +79,29 @@ var withResume = &feature{
 var withQuota = &feature{
 	name: "quota",
 	option: func(b backend) (middleware.Option, error) {
-		limits := func(*http.Request) []quota.Limit { return []quota.Limit{quota.Tokens(1e6, time.Hour)} }
-		return middleware.WithQuota(quota.New(b.store, user, limits)), nil
+		budget, err := b.budget()
+		return middleware.WithQuota(budget), err
 	},
+}
+
+const microsPerToken = 3
+
+var costLimit = quota.Cost(1e9, quota.PerMonth(nil))
+
+func (b backend) budget() (*quota.Budget, error) {
+	const price = microsPerToken * 1e6
+	limits := func(*http.Request) []quota.Limit { return []quota.Limit{quota.Tokens(1e6, time.Hour), costLimit} }
+	return quota.For(b.locks, []quota.Scope{{Name: "user", Subject: user, Limits: limits}, {Name: "chat", Subject: chatID, Limits: limits}},
+		quota.WithPrices(func(string) (quota.Price, bool) { return quota.Price{Input: price, Output: price}, true }))
+}
+
+// storedCost returns the money that the store has counted in the second scope.
+func (d *deployment) storedCost() int64 {
+	budget, err := d.b.budget()
+	require.NoError(d.t, err)
+	balance, err := budget.Balance(d.t.Context(), quota.Account{Scope: "chat", Subject: d.key}, costLimit)
+	require.NoError(d.t, err)
+	return balance.Used
 }
 
 var withInterrupt = &feature{
@@ -113,10 +132,10 @@ var chatPreset = &constructor{"Chat", []*feature{withJoin, withReplay, withResum
 
 func (c *constructor) has(f *feature) bool { return slices.Contains(c.includes, f) }
 
-// A backend is the Locker of a pod and the store of its quota. A nil store selects memory.
+// A backend is the Locker of a pod.
 type backend struct {
-	locks lock.Locker
-	store *redislock.Locker
+	locks  lock.Locker
+	shared bool // whether a second pod can use the same locks
 }
 
 type locker struct {
@@ -128,13 +147,12 @@ type locker struct {
 var lockers = []*locker{
 	{name: "memlock", open: func(*testing.T, *redistest.Server) backend { return backend{locks: memlock.New()} }},
 	{name: "redislock", open: func(t *testing.T, redis *redistest.Server) backend {
-		locks := openRedislock(t, redis)
-		return backend{locks, locks}
+		return backend{openRedislock(t, redis), true}
 	}},
 	{name: "redsynclock", localJoin: true, open: func(t *testing.T, redis *redistest.Server) backend {
 		locks, err := redsynclock.New(redis.Client(), redsynclock.WithTimeout(timeout))
 		require.NoError(t, err)
 		t.Cleanup(func() { _ = locks.Close() })
-		return backend{locks, openRedislock(t, redis)}
+		return backend{locks, true}
 	}},
 }

@@ -173,6 +173,7 @@ func (d *deployment) run() result {
 		require.NoError(d.t, e.Err)
 		got.Tokens += e.Tokens
 	}
+	require.Equal(d.t, got.Tokens*microsPerToken, d.storedCost())
 	warnings := map[string]bool{} // Both pods can warn.
 	for _, e := range guardtest.Of[lock.Degraded](&d.events) {
 		d.t.Log(e.Err)

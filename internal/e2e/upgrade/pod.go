@@ -39,6 +39,13 @@ const (
 // releases add entries.
 var setups = map[string]func(p *pod, addr string){"redislock": (*pod).useRedislock}
 
+// newBudget is replaced in the current pod.
+var newBudget = func(_ *pod, store *redislock.Locker, limits func(*http.Request) []quota.Limit, estimate quota.Option) *quota.Budget {
+	return quota.New(store, subject, limits, estimate)
+}
+
+func subject(*http.Request) (string, error) { return "ann", nil }
+
 type pod struct {
 	mux     http.ServeMux
 	workURL string
@@ -72,7 +79,7 @@ func (p *pod) useRedisStore(store *redislock.Locker) {
 		return []quota.Limit{quota.Tokens(monthlyTokens, quota.PerMonth(nil))}
 	}
 	estimate := func(*http.Request, []byte) quota.Estimate { return quota.Estimate{Prompt: reservedTokens} }
-	p.route("budget", p.relay, middleware.WithQuota(quota.New(store, keyfuncs.Const("ann"), limits, quota.WithEstimate(estimate))))
+	p.route("budget", p.relay, middleware.WithQuota(newBudget(p, store, limits, quota.WithEstimate(estimate))))
 	p.route("replay", p.relay, middleware.WithReplay(replay.New(store, time.Hour, replay.WithUnkeyed(time.Hour))))
 }
 

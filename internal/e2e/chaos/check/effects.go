@@ -77,7 +77,7 @@ func (c *checker) budgets() {
 
 func budgetName(run *history.Run) string {
 	switch run.Request.Route {
-	case history.Requests, history.Rate, history.Tokens, history.Concurrent:
+	case history.Requests, history.Rate, history.Tokens, history.Cost, history.Concurrent:
 		return run.Request.User
 	}
 	return ""

@@ -12,7 +12,7 @@ const (
 	Wait           = time.Second
 	StepTime       = 15 * time.Millisecond // pause after each step of a handler
 
-	RunsPerBudget  = 4 // runs that fit into a budget of requests or tokens
+	RunsPerBudget  = 4 // runs that fit into a budget of requests, tokens or money
 	ConcurrentRuns = 2 // runs that fit into a concurrency limit
 )
 
@@ -33,6 +33,7 @@ const (
 	Requests    Route = "requests"
 	Rate        Route = "rate" // like Requests, but without a calendar limit
 	Tokens      Route = "tokens"
+	Cost        Route = "cost" // a limit of money in the second of three scopes
 	Concurrent  Route = "concurrent"
 )
 

@@ -30,6 +30,8 @@ var (
 	user = keyfuncs.Header("User")
 )
 
+const window = 366 * 24 * time.Hour // of sliding limits
+
 func main() {
 	log.SetFlags(log.Lmicroseconds)
 	gin.SetMode(gin.ReleaseMode)
@@ -52,7 +54,7 @@ func main() {
 // routes returns a guarded route for each feature. The first pod uses gin, and
 // the others use net/http.
 func routes(p *product, svc *service) http.Handler {
-	const window, tokensPerRun = 366 * 24 * time.Hour, 100
+	const tokensPerRun = 100
 	// Without a calendar limit, a pod whose Locker is outside Redis counts on its own during an outage.
 	monthly := quota.Requests(1000, quota.PerMonth(nil))
 	limit := func(limits ...quota.Limit) middleware.Option {
@@ -71,6 +73,7 @@ func routes(p *product, svc *service) http.Handler {
 		history.Requests:   {limit(quota.Requests(history.RunsPerBudget, window), monthly)},
 		history.Rate:       {limit(quota.Requests(history.RunsPerBudget, window))},
 		history.Tokens:     {limit(quota.Tokens(history.RunsPerBudget*tokensPerRun, window), monthly)},
+		history.Cost:       {middleware.WithQuota(costBudget(p))},
 		history.Concurrent: {limit(quota.Concurrent(history.ConcurrentRuns), monthly)},
 	}
 	if svc.config.Supports(history.Transaction) {
@@ -94,6 +97,25 @@ func routes(p *product, svc *service) http.Handler {
 		}
 	}
 	return mux
+}
+
+// costBudget has three scopes, of which only the user's can be exceeded. Output is free, so each
+// run costs exactly its estimate.
+func costBudget(p *product) *quota.Budget {
+	const perRun, plenty = 300, 1e12
+	limit := func(n quota.Micros) func(*http.Request) []quota.Limit {
+		return func(*http.Request) []quota.Limit {
+			return []quota.Limit{quota.Cost(n, window), quota.Requests(plenty, quota.PerMonth(nil))}
+		}
+	}
+	scopes := []quota.Scope{
+		{Name: "session", Subject: key, Limits: limit(plenty)},
+		{Name: "user", Subject: user, Limits: limit(history.RunsPerBudget * perRun)},
+		{Name: "service", Subject: keyfuncs.Const("all"), Limits: limit(plenty)},
+	}
+	return must(quota.For(p.redis, scopes,
+		quota.WithPrices(func(string) (quota.Price, bool) { return quota.Price{Input: perRun * 1e6}, true }),
+		quota.WithEstimate(func(*http.Request, []byte) quota.Estimate { return quota.Estimate{Prompt: 1} })))
 }
 
 type arrivalKey struct{}
