@@ -24,7 +24,10 @@ const (
 	required = 3 // leading columns of header that a file must have
 )
 
-var comment = regexp.MustCompile(`(^"?|\s)#.*`)
+var (
+	comment       = regexp.MustCompile(`(^"?|\s)#.*`)
+	ignoredColumn = regexp.MustCompile(`^(|notes?|comments?|remarks?|description|provider)$`)
+)
 
 // Read returns the price of each model in a file. An error in the table names its line.
 func Read(path string) (map[string]quota.Price, error) {
@@ -114,7 +117,7 @@ func (t *table) readHeader(cells []string) error {
 	known := strings.Split(header, ",")
 	for _, cell := range cells {
 		name := strings.NewReplacer(" ", "_", "-", "_").Replace(strings.ToLower(cell))
-		if name != "" && (!slices.Contains(known, name) || slices.Contains(t.columns, name)) {
+		if !ignoredColumn.MatchString(name) && (!slices.Contains(known, name) || slices.Contains(t.columns, name)) {
 			return fmt.Errorf("unknown or repeated column %.40q: use the header %s, and start comments with #", cell, header)
 		}
 		t.columns = append(t.columns, name)

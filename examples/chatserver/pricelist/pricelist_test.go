@@ -22,6 +22,7 @@ func TestFilesAsPeopleTypeThem(t *testing.T) {
 	const plain = "model,input,output,cache_read\nm,2.5,10,0.075"
 	for _, text := range []string{
 		plain,
+		"Notes,model,input,output,cache_read\nnew,m,2.5,10,0.075",
 		"\xff\xfe" + strings.Join(strings.Split(plain, ""), "\x00") + "\x00",
 		"\uFEFFModel;Input;Cache read;Output;\r\n;;;;\r\nm;2,50 €;0,075;10;\r\n",
 		"# prices\nmodel  input  output cache-write cache-read\n\n m  $2.50  $10 - .075 # since May\n",

@@ -41,7 +41,7 @@ func TestPageChats(t *testing.T) {
 
 func TestPageShowsCosts(t *testing.T) {
 	parallel(t)
-	b := openPage(t, startPod(t, "-prices", "../../../examples/chatserver/prices.csv", "-cost-per-month", "1"))
+	b := openPage(t, startPod(t, "-prices", "examples/chatserver/prices.csv", "-cost-per-month", "1"))
 	const balance = `document.querySelector("#balance").textContent`
 	b.until(balance + ` === "This month: 0.00 spent, 1.00 left."`)
 	b.say("hello")
