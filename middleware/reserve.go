@@ -84,6 +84,9 @@ func (req *request) settle() {
 }
 
 func (req *request) reportSettled(event lock.Settled) {
+	if priced, ok := req.spending.(interface{ Cost() int64 }); ok && req.details != nil {
+		req.details.Cost = priced.Cost()
+	}
 	event.Key = req.key
 	req.observe(req.ctx, event)
 }

@@ -38,7 +38,10 @@ func (req *request) writeDenial(out outcome) {
 	case d.Reason == Reused && g.fingerprint == nil:
 		d.Err = errors.New("compared headers: " + strings.Join(g.rules(true).Headers(req.r.Header), ", "))
 	}
-	req.observe(ctx, lock.Denied{Key: req.key, Reason: string(d.Reason), Wait: req.elapsed(), Err: d.Err, Scope: d.Scope})
+	if req.details != nil {
+		req.details.QuotaScope = d.Scope
+	}
+	req.observe(ctx, lock.Denied{Key: req.key, Reason: string(d.Reason), Wait: req.elapsed(), Err: d.Err})
 	if out.partial {
 		g.abort(req.client, req.r)
 	}

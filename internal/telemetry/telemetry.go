@@ -28,6 +28,9 @@ type Details struct {
 
 	HoldStart time.Time // valid once the request has acquired its key
 
+	QuotaScope string // for Denied: the scope whose limit is exceeded
+	Cost       int64  // for Settled: money used, in millionths of a currency unit
+
 	// Result of the handler. Both are false if it has not run, or if a denial follows.
 	Served, Panicked bool
 }

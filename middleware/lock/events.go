@@ -32,8 +32,7 @@ type (
 		Key    string // empty if the request has no key
 		Reason string // a middleware.Reason, such as "busy"
 		Wait   time.Duration
-		Err    error  // the cause, or nil
-		Scope  string // the quota scope whose limit is exceeded, or empty
+		Err    error // the cause, or nil
 	}
 
 	// Abandoned reports that a client disconnected while its request was waiting.
@@ -88,7 +87,6 @@ type (
 		Reserved int64 // tokens reserved
 		Tokens   int64 // tokens used
 		Err      error // the reason why the store is not updated yet, or nil
-		Cost     int64 // money used, in millionths of a currency unit; 0 without prices
 	}
 
 	// FallbackBegan reports the first request that a guard runs with its fallback during an

@@ -64,10 +64,10 @@ func (s *routeSeries) record(d *telemetry.Details, e lock.Event) {
 		s.hold.Observe(e.Hold.Seconds())
 	case lock.Settled:
 		s.tokens.Add(float64(max(e.Tokens, 0))) // a counter panics on a negative value
-		s.cost.Add(float64(max(e.Cost, 0)) / 1e6)
+		s.cost.Add(float64(max(d.Cost, 0)) / 1e6)
 	case lock.Denied:
 		if e.Reason == "rate_limit_exceeded" || e.Reason == "insufficient_quota" {
-			s.quotaDenials.WithLabelValues(e.Scope).Inc()
+			s.quotaDenials.WithLabelValues(d.QuotaScope).Inc()
 		}
 	}
 }

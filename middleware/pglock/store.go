@@ -35,10 +35,10 @@ type (
 // replay.NewWithStore. Its methods are safe for concurrent use. See
 // https://github.com/reqlock/reqlock/blob/main/docs/transactions.md.
 type Store struct {
-	pendingWrites
-	table     recordTable
-	lockTable string
-	workers   *workers
+	*pendingWrites // a pointer, because the released Store is comparable
+	table          recordTable
+	lockTable      string
+	workers        *workers
 
 	reads   *batcher[[]byte, map[string]readResult]
 	claims  *changeBatcher
@@ -46,7 +46,7 @@ type Store struct {
 	singles *changeBatcher // changes whose batch met a lock timeout, one per statement
 
 	claimFailed atomic.Bool // whether a Claim met an outage, and no change has succeeded since
-	queuedDrops sync.Map    // set of dropKey
+	queuedDrops *sync.Map   // set of dropKey
 }
 
 type dropKey struct {
@@ -77,9 +77,11 @@ func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 		return nil, err
 	}
 	s := &Store{
-		table:     recordTable{db: db, name: c.table("reqlock_records")},
-		lockTable: c.table("reqlock_locks"),
-		workers:   newWorkers(),
+		pendingWrites: new(pendingWrites),
+		queuedDrops:   new(sync.Map),
+		table:         recordTable{db: db, name: c.table("reqlock_records")},
+		lockTable:     c.table("reqlock_locks"),
+		workers:       newWorkers(),
 	}
 	// Each step of a request waits while a later step has a backlog.
 	anyConn := newGate(c.storeConns)

@@ -124,7 +124,7 @@ func TestRefusedIsNotAway(t *testing.T) {
 func TestBadLimits(t *testing.T) {
 	b := newBudget(nil)
 	for text, limits := range map[string][]quota.Limit{
-		"must be created by Requests, Tokens, Cost or Concurrent":                   {{}},
+		"must be created by Requests, Tokens, Cost or Concurrent":             {{}},
 		"requests-per-minute: -1: must be from 0":                             {quota.Requests(-1, time.Minute)},
 		"tokens-per-day: 2251799813685248: must be from 0 to 999999999999999": {quota.Tokens(1<<51, quota.PerDay(nil))},
 		"a window of 60ns: must be from 1s":                                   {quota.Requests(1, time.Duration(60))},

@@ -138,6 +138,9 @@ func From(ctx context.Context) (*Reservation, bool) {
 	return r, ok
 }
 
+// Cost returns the money that Settle has charged. The guard passes it to the metrics.
+func (s *spending) Cost() int64 { return s.reserved.used().cost() }
+
 // Waive makes Settle cancel the reservation. The guard calls it if an inner guard has responded
 // without running the handler.
 func (s *spending) Waive() { s.begun = false }
@@ -172,7 +175,7 @@ func (s *spending) Settle(ctx context.Context, cause error) (event lock.Settled)
 		if s.unpriced && used.tokens > 0 && used.cost() == 0 {
 			degrade.From(ctx).ReportInBackground(noModel, nil)
 		}
-		event = lock.Settled{Subject: s.subject(), Reserved: s.reserved.Tokens(), Tokens: used.tokens, Cost: used.cost(), Err: err}
+		event = lock.Settled{Subject: s.subject(), Reserved: s.reserved.Tokens(), Tokens: used.tokens, Err: err}
 	}()
 	s.EndResponse(cause)
 	return event
