@@ -53,7 +53,11 @@ type storeProvider = stores.Provider
 var _ lock.Locker = (*Locker)(nil)
 
 // New returns a Locker of its own: two of them exclude nobody from each other.
-func New() *Locker { return new(Locker) }
+func New() *Locker {
+	l := new(Locker)
+	stores.Provide(&l.storeProvider, stores.Memory, nil)
+	return l
+}
 
 // Acquire is as [lock.Locker] says. It never returns ErrUnavailable.
 func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
