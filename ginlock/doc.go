@@ -39,5 +39,5 @@
 // Values from c.Set do not make requests different. A user who is stored only there MUST be
 // part of the key, of [middleware.WithCaller] or of [middleware.WithFingerprint].
 //
-// [Routers]: https://github.com/reqlock/reqlock/blob/main/docs/routers.md
+// [Routers]: https://github.com/reqlock/reqlock/blob/main/docs/reference/routers.md
 package ginlock

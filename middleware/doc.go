@@ -2,7 +2,7 @@
 // each request, holds that key while the handler runs, and always releases it.
 // Packages httplock and ginlock adapt a Guard to net/http and gin, so most programs
 // use only the options of this package. Package preset combines these options for
-// chats and payments. The manual starts at docs/guard.md.
+// chats and payments. The manual starts at docs/reference/guard.md.
 //
 // # Stages of a request
 //
@@ -39,7 +39,7 @@
 //   - It SHOULD come before middleware that reads the body without restoring it.
 //   - Nested guards with different keys MUST have the same order on every route.
 //
-// docs/routers.md gives the order of other middleware.
+// docs/reference/routers.md gives the order of other middleware.
 //
 // # Nested guards
 //

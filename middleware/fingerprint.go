@@ -60,7 +60,7 @@ func WithFingerprint(f func(r *http.Request, body []byte) (string, error)) Optio
 // its port, the URL, the body, the client certificate and the headers. It ignores
 // the parts that vary between attempts: request IDs, trace and timing headers,
 // analytics cookies, the client's port and the multipart boundary. Unknown headers
-// and cookies are compared, because they may identify the user. docs/duplicates.md
+// and cookies are compared, because they may identify the user. docs/reference/duplicates.md
 // has the details.
 //
 // Fingerprint cannot see a user that is only in the request's context. Put that

@@ -9,7 +9,7 @@ groups:
           severity: warning
         annotations:
           summary: "The P99 wait for a lock on {{ $labels.route }} is {{ $value | humanizeDuration }}."
-          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/metrics.md#reqlockslowacquire
+          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/operation/metrics.md#reqlockslowacquire
 
       - alert: ReqlockHighContention
         expr: |
@@ -20,7 +20,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests on {{ $labels.route }} are rejected because their key is held."
-          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/metrics.md#reqlockhighcontention
+          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/operation/metrics.md#reqlockhighcontention
 
       # One lease can be both expired and lost, so the counters are not added.
       - alert: ReqlockLeasesExpiring
@@ -31,7 +31,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value | printf "%.0f" }} leases ended without a release in the last minute.'
-          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/metrics.md#reqlockleasesexpiring
+          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/operation/metrics.md#reqlockleasesexpiring
 
       - alert: ReqlockBackendDown
         expr: count by (job) (reqlock_backends_down > 0)
@@ -40,7 +40,7 @@ groups:
           severity: critical
         annotations:
           summary: "A lock server is unavailable to {{ $value }} of the pods."
-          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/metrics.md#reqlockbackenddown
+          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/operation/metrics.md#reqlockbackenddown
 
       # A series starts with its first case, which increase() does not count.
       - alert: ReqlockFeatureDegraded
@@ -53,4 +53,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.feature }} did not work for some requests because of {{ $labels.cause }}."
-          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/metrics.md#reqlockfeaturedegraded
+          runbook_url: https://github.com/reqlock/reqlock/blob/main/docs/operation/metrics.md#reqlockfeaturedegraded

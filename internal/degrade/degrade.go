@@ -25,7 +25,7 @@ const (
 )
 
 // A Problem is one reason why a feature does not work. Declare it in a variable next to the
-// code that detects it, and list its Cause in docs/troubleshooting.md.
+// code that detects it, and list its Cause in docs/operation/troubleshooting.md.
 type Problem struct {
 	Feature Feature
 	Cause   string // constant in snake case; a metric label, and therefore API

@@ -8,5 +8,5 @@
 //
 // Each API has one file, such as chat.go or gemini.go. The code in these
 // files selects JSON values by path while the bytes pass, so no body or event is buffered.
-// docs/models.md describes the rules for users.
+// docs/reference/models.md describes the rules for users.
 package modelapi

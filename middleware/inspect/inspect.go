@@ -10,7 +10,7 @@
 // without [WithActions]. Keys can identify users: see [WithHiddenKeys].
 //
 // For the API and the limits of each Locker, see
-// https://github.com/reqlock/reqlock/blob/main/docs/inspector.md.
+// https://github.com/reqlock/reqlock/blob/main/docs/operation/inspector.md.
 package inspect
 
 import (

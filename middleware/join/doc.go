@@ -48,5 +48,5 @@
 // closed, a third of the TTL is enough. A dead leader may have done its work, so work that must
 // never happen twice also needs a fence or package replay.
 //
-// [Duplicates]: https://github.com/reqlock/reqlock/blob/main/docs/duplicates.md
+// [Duplicates]: https://github.com/reqlock/reqlock/blob/main/docs/reference/duplicates.md
 package join

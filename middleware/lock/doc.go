@@ -21,6 +21,6 @@
 // that loses a write can therefore let two holders overlap. [Lease.Fence] increases with every
 // lease of a key, so a database can reject the older holder. See [Guarantees].
 //
-// [Lockers]: https://github.com/reqlock/reqlock/blob/main/docs/lockers.md
-// [Guarantees]: https://github.com/reqlock/reqlock/blob/main/docs/guarantees.md
+// [Lockers]: https://github.com/reqlock/reqlock/blob/main/docs/reference/lockers.md
+// [Guarantees]: https://github.com/reqlock/reqlock/blob/main/docs/reference/guarantees.md
 package lock

@@ -5,7 +5,7 @@
 // clients cannot create series.
 //
 // The series and alerts are described in
-// https://github.com/reqlock/reqlock/blob/main/docs/metrics.md.
+// https://github.com/reqlock/reqlock/blob/main/docs/operation/metrics.md.
 package metrics
 
 import (

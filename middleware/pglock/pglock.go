@@ -9,7 +9,7 @@
 // processes, and a [lock.SameError] only names callers of this process.
 //
 // For the set-up, costs and limits, see
-// https://github.com/reqlock/reqlock/blob/main/docs/postgres.md.
+// https://github.com/reqlock/reqlock/blob/main/docs/operation/postgres.md.
 package pglock
 
 import (

@@ -33,7 +33,7 @@ type (
 // A Store keeps the records of package replay in PostgreSQL. replay.For creates one for a
 // [Locker]. With another kind of Locker, create one per process and pass it to
 // replay.NewWithStore. Its methods are safe for concurrent use. See
-// https://github.com/reqlock/reqlock/blob/main/docs/transactions.md.
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/transactions.md.
 type Store struct {
 	*pendingWrites // a pointer, because the released Store is comparable
 	table          recordTable

@@ -33,6 +33,6 @@
 //
 // The manual describes [charges, headers and outages] and the [supported model APIs].
 //
-// [charges, headers and outages]: https://github.com/reqlock/reqlock/blob/main/docs/quotas.md
-// [supported model APIs]: https://github.com/reqlock/reqlock/blob/main/docs/models.md
+// [charges, headers and outages]: https://github.com/reqlock/reqlock/blob/main/docs/reference/quotas.md
+// [supported model APIs]: https://github.com/reqlock/reqlock/blob/main/docs/reference/models.md
 package quota

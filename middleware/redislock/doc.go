@@ -37,7 +37,7 @@
 // Add '+cluster|slots' for a Cluster, +select for a database other than 0, and
 // '+client|setname' for a ClientName. With [WithPrefix], replace "reqlock:".
 //
-// [Guarantees]: https://github.com/reqlock/reqlock/blob/main/docs/guarantees.md
-// [Outages]: https://github.com/reqlock/reqlock/blob/main/docs/outages.md
-// [Redis set-up]: https://github.com/reqlock/reqlock/blob/main/docs/redis.md
+// [Guarantees]: https://github.com/reqlock/reqlock/blob/main/docs/reference/guarantees.md
+// [Outages]: https://github.com/reqlock/reqlock/blob/main/docs/operation/outages.md
+// [Redis set-up]: https://github.com/reqlock/reqlock/blob/main/docs/operation/redis.md
 package redislock

@@ -13,7 +13,7 @@
 // round trips.
 //
 // For the set-up, costs and limits, see
-// https://github.com/reqlock/reqlock/blob/main/docs/lockers.md.
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/lockers.md.
 package redsynclock
 
 import (

@@ -13,7 +13,7 @@ import (
 // response of a supported model API. It also reports false for any event stream that has an
 // error object, ends with an event named "error", stops inside a JSON event or has only comments.
 // It reports true for all other responses, including compressed ones. See
-// https://github.com/reqlock/reqlock/blob/main/docs/models.md.
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/models.md.
 //
 // Without WithComplete, a Recorder applies these rules while the handler writes. It then also
 // rejects an empty event stream, which Complete cannot distinguish from the response to HEAD.

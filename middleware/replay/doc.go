@@ -7,7 +7,7 @@
 //
 // A client marks the attempts of one request with the same Idempotency-Key header
 // (draft-ietf-httpapi-idempotency-key-header). [WithUnkeyed] also records requests
-// without that header. docs/retries.md lists what a retry gets in each situation.
+// without that header. docs/reference/retries.md lists what a retry gets in each situation.
 //
 // # Guarantees
 //
@@ -20,7 +20,7 @@
 //
 // If the records are in the application's database, a handler can [Save] its response in
 // its own transaction. With [WithTransactions], the outcome is then never unknown. See
-// https://github.com/reqlock/reqlock/blob/main/docs/transactions.md.
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/transactions.md.
 //
 // # Requirements
 //

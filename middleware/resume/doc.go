@@ -18,5 +18,5 @@
 // Both routes MUST be behind the same authentication. [Resuming] describes the responses, event
 // IDs, limits and failures.
 //
-// [Resuming]: https://github.com/reqlock/reqlock/blob/main/docs/resume.md
+// [Resuming]: https://github.com/reqlock/reqlock/blob/main/docs/reference/resume.md
 package resume

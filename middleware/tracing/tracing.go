@@ -4,7 +4,7 @@
 // context, and come from that span's TracerProvider. A request without a sampled span
 // gets none. Spans never contain keys or error texts, because both can identify users.
 //
-// See https://github.com/reqlock/reqlock/blob/main/docs/metrics.md#tracing.
+// See https://github.com/reqlock/reqlock/blob/main/docs/operation/metrics.md#tracing.
 package tracing
 
 import (

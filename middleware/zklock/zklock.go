@@ -11,7 +11,7 @@
 // can expire the session. The Locker opens a new session by itself.
 //
 // For the set-up, costs and limits, see
-// https://github.com/reqlock/reqlock/blob/main/docs/zookeeper.md.
+// https://github.com/reqlock/reqlock/blob/main/docs/operation/zookeeper.md.
 package zklock
 
 import (

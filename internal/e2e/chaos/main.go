@@ -1,7 +1,7 @@
 // Command chaos tests the guarantees of reqlock under random faults. It starts a
 // back end and three pods on loopback, sends requests, injects one fault after
 // another, and checks the recorded history. Run it with scripts/chaos; see
-// docs/guarantees.md.
+// docs/reference/guarantees.md.
 //
 // The exit status is 1 after a violation, and 2 if the run could not be completed.
 package main

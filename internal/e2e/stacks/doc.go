@@ -1,6 +1,6 @@
 // Package stacks tests the guard behind real routers, middleware and proxies.
 //
-// TestStacks checks the set-ups in docs/routers.md. TestMatrix runs one streamed answer through
+// TestStacks checks the set-ups in docs/reference/routers.md. TestMatrix runs one streamed answer through
 // combinations of features, stacks, handlers, formats, endings, Lockers and protocols. It has one
 // expectation: the stack and the other features do not change the result.
 //

@@ -15,7 +15,7 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 )
 
-// This file holds the set-ups that docs/routers.md shows.
+// This file holds the set-ups that docs/reference/routers.md shows.
 
 func serveMuxRouter(g *middleware.Guard, pay http.HandlerFunc) http.Handler {
 	mux := http.NewServeMux()

@@ -1,4 +1,4 @@
-// Package check compares the history of a chaos run with docs/guarantees.md.
+// Package check compares the history of a chaos run with docs/reference/guarantees.md.
 package check
 
 import (

@@ -102,7 +102,7 @@ const (
 type Fault struct {
 	Span
 	Name       string
-	MayLose    Loss // the exceptions that docs/guarantees.md states for this fault
+	MayLose    Loss // the exceptions that docs/reference/guarantees.md states for this fault
 	KilledPods []int
 	Recovery   time.Duration // time from the repair until all keys and pods had served again
 	Stuck      []string      // keys and pods that did not serve again in time

@@ -1,0 +1,120 @@
+package docstest_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/redislock"
+)
+
+// This file holds the code of docs/reference/guard.md, docs/reference/interrupting.md and docs/operation/deployment.md.
+
+var _ = []any{guardTimeouts, guardObserver, guardTwoKeys, interruptOlder, interruptLastEvent, extendWriteDeadline}
+
+func guardTimeouts(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
+	// import "github.com/reqlock/reqlock/middleware"
+	guard := httplock.New(locks, key,
+		middleware.WithWait(10*time.Second),
+		middleware.WithMaxHold(2*time.Minute))
+	return guard
+}
+
+func guardObserver(locks lock.Locker, key keyfuncs.Func, countDenial func(string)) func(http.Handler) http.Handler {
+	// import "github.com/reqlock/reqlock/middleware/lock"
+	log := lock.LogTo(nil)
+	observe := func(ctx context.Context, e lock.Event) {
+		if d, ok := e.(lock.Denied); ok {
+			countDenial(d.Reason) // your metric
+		}
+		log(ctx, e)
+	}
+	guard := httplock.New(locks, key, middleware.WithObserver(observe))
+	return guard
+}
+
+func guardTwoKeys(ctx context.Context, locks lock.Locker, from, to string, transfer func(context.Context, string, string) error) error {
+	leases, err := lock.AcquireAll(ctx, locks, []string{from, to}, lock.Options{Wait: time.Second})
+	if err != nil {
+		return err
+	}
+	for _, l := range leases {
+		defer l.Release(ctx)
+	}
+	// The last lease's context is cancelled when any of the leases ends.
+	return transfer(leases[len(leases)-1].Context(), from, to)
+}
+
+func interruptOlder(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
+	guard := httplock.New(locks, key, middleware.WithInterrupt(5*time.Second))
+	return guard
+}
+
+func interruptLastEvent(w http.ResponseWriter, r *http.Request) {
+	if errors.Is(context.Cause(r.Context()), lock.ErrInterrupted) {
+		_, _ = io.WriteString(w, "event: stopped\ndata: {}\n\n")
+		_ = http.NewResponseController(w).Flush()
+	}
+}
+
+func _(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func, chat http.HandlerFunc) error {
+	g, err := middleware.NewGuard(locks, key, middleware.WithInterrupt(5*time.Second))
+	if err != nil {
+		return err
+	}
+	mux.Handle("POST /sessions/{session}/messages", httplock.Wrap(g)(chat))
+	mux.HandleFunc("POST /sessions/{session}/stop", g.Stop) // in gin: ginlock.Stop(g)
+	return nil
+}
+
+func extendWriteDeadline(w http.ResponseWriter) error {
+	err := http.NewResponseController(w).SetWriteDeadline(time.Now().Add(2 * time.Minute))
+	return err
+}
+
+func shutDownPod(srv *http.Server, locks *redislock.Locker, rdb *redis.Client) error {
+	ctx, cancel := context.WithTimeout(context.Background(), 135*time.Second)
+	defer cancel()
+	return errors.Join(
+		srv.Shutdown(ctx), // 1. Wait for running and waiting requests.
+		locks.Close(),     // 2. Close the Locker.
+		rdb.Close(),       // 3. Close the Redis client.
+	)
+}
+
+func TestDocumentedShutdownFinishesRequests(t *testing.T) {
+	rdb := redis.NewClient(&redis.Options{Addr: redistest.Start(t).Addr()})
+	locks, err := redislock.New(rdb, redislock.WithTimeout(testkit.LongTimeout))
+	require.NoError(t, err)
+	draining := make(chan struct{})
+	srv := httptest.NewServer(httplock.New(locks, keyfuncs.Const("k"))(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.(http.Flusher).Flush()
+		<-draining
+		fmt.Fprint(w, "finished")
+	})))
+	defer srv.Close()
+	srv.Config.RegisterOnShutdown(func() { close(draining) })
+	resp, err := srv.Client().Get(srv.URL)
+	require.NoError(t, err)
+	defer resp.Body.Close()
+
+	require.NoError(t, shutDownPod(srv.Config, locks, rdb))
+	body, err := io.ReadAll(resp.Body)
+	require.NoError(t, err)
+	assert.Equal(t, "finished", string(body))
+}

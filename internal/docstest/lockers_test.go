@@ -1,0 +1,72 @@
+package docstest_test
+
+import (
+	"context"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"time"
+
+	"github.com/gin-gonic/gin"
+	"github.com/go-redsync/redsync/v4"
+	"github.com/go-redsync/redsync/v4/redis/goredis/v9"
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/redsynclock"
+)
+
+// This file compiles the code of docs/guides/migration.md.
+
+var _ = lockInBackgroundJob
+
+func lockInBackgroundJob(ctx context.Context, locks lock.Locker, work func(context.Context) error) error {
+	lease, err := locks.Acquire(ctx, "order:42", lock.Options{Wait: 5 * time.Second})
+	if err != nil {
+		return err
+	}
+	defer lease.Release(ctx)
+	return work(lease.Context())
+}
+
+func routeBeforeMigration(router *gin.Engine, rs *redsync.Redsync, pay gin.HandlerFunc) {
+	router.POST("/orders/:order/pay", func(c *gin.Context) {
+		mutex := rs.NewMutex("order:" + c.Param("order"))
+		if err := mutex.LockContext(c.Request.Context()); err != nil {
+			c.AbortWithStatus(http.StatusTooManyRequests)
+			return
+		}
+		defer mutex.Unlock()
+		pay(c)
+	})
+}
+
+func routeAfterMigration(router *gin.Engine, rdb *redis.Client, pay gin.HandlerFunc, serve func(http.Handler)) error {
+	locks, err := redsynclock.New(rdb, redsynclock.WithPrefix(""))
+	if err != nil {
+		return err
+	}
+	defer locks.Close()
+	key := func(r *http.Request) (string, error) { return "order:" + r.PathValue("order"), nil }
+	router.POST("/orders/:order/pay", ginlock.New(locks, key), pay)
+	serve(router)
+	return nil
+}
+
+func TestMigrationKeepsTheMutexName(t *testing.T) {
+	gin.SetMode(gin.TestMode)
+	srv := redistest.Start(t)
+	var held []string
+	pay := func(*gin.Context) { held = append(held, srv.Keys("order:*")...) }
+	serve := func(h http.Handler) {
+		h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/orders/eu:42/pay", nil))
+	}
+	old := gin.New()
+	routeBeforeMigration(old, redsync.New(goredis.NewPool(srv.Client())), pay)
+	serve(old)
+	require.NoError(t, routeAfterMigration(gin.New(), srv.Client(), pay, serve))
+	require.Equal(t, []string{"order:eu:42", "order:eu:42"}, held)
+}

@@ -1,0 +1,48 @@
+package docstest_test
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"testing"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/metrics"
+	"github.com/reqlock/reqlock/middleware/redislock"
+	"github.com/reqlock/reqlock/middleware/tracing"
+)
+
+// TestMetricsSetUp runs the code of docs/operation/metrics.md.
+func TestMetricsSetUp(t *testing.T) {
+	rdb, mux, pay, log := redistest.Start(t).Client(), http.NewServeMux(), http.NotFoundHandler(), t
+
+	// import "github.com/reqlock/reqlock/middleware/metrics"
+	m := metrics.New()
+	prometheus.MustRegister(m)
+	observe := m.Observer(nil) // nil keeps the default log
+
+	locks, err := redislock.New(rdb, redislock.WithObserver(observe), redislock.WithExpiryEvents())
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer locks.Close()
+	guard := httplock.New(locks, keyfuncs.Path, middleware.WithObserver(observe))
+	mux.Handle("POST /orders/{id}/pay", guard(pay))
+	mux.Handle("GET /metrics", promhttp.Handler())
+
+	// import "github.com/reqlock/reqlock/middleware/tracing"
+	traced := httplock.New(locks, keyfuncs.Path, middleware.WithObserver(tracing.Observer(observe)))
+
+	defer prometheus.Unregister(m)
+	mux.Handle("POST /traced", traced(pay))
+	for path, route := range map[string]string{"/orders/7/pay": "POST /orders/{id}/pay", "/traced": "POST /traced"} {
+		mux.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("POST", path, nil))
+		require.HTTPBodyContains(t, mux.ServeHTTP, "GET", "/metrics", nil, `reqlock_requests_total{outcome="served",route="`+route+`"} 1`)
+	}
+}

@@ -1,0 +1,43 @@
+package docstest_test
+
+import (
+	"net/http"
+
+	"github.com/gin-gonic/gin"
+
+	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/preset"
+)
+
+// This file compiles the README's fragments. Its program is examples/quickstart.
+
+var _ = guardNetHTTPRoute
+
+func guardNetHTTPRoute(mux *http.ServeMux, locks lock.Locker, payHandler http.Handler) {
+	guard := httplock.New(locks, keyfuncs.PathValue("order"))
+	mux.Handle("POST /orders/{order}/pay", guard(payHandler))
+}
+
+func _(router *gin.Engine, locks lock.Locker, authenticate, pay gin.HandlerFunc) error {
+	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: ginlock.Value("user"), Resource: keyfuncs.PathValue("order")})
+	if err != nil {
+		return err
+	}
+	router.POST("/orders/:order/pay", authenticate, ginlock.Wrap(guard), pay)
+	return nil
+}
+
+func _(router *gin.Engine, locks lock.Locker, authenticate, answer gin.HandlerFunc) error {
+	guard, err := preset.Chat(locks, preset.ChatConfig{User: ginlock.Value("user"), Session: keyfuncs.PathValue("chat")})
+	if err != nil {
+		return err
+	}
+	chats := router.Group("/chats/:chat", authenticate) // authenticate calls c.Set("user", id)
+	chats.POST("/messages", ginlock.Wrap(guard), answer)
+	chats.GET("/stream", ginlock.Resume(guard))
+	chats.POST("/stop", ginlock.Stop(guard))
+	return nil
+}

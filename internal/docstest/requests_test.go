@@ -1,0 +1,71 @@
+package docstest_test
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/replay"
+)
+
+func docsKeys(authenticatedUser func(*http.Request) string) (_, _, _ keyfuncs.Func) {
+	user := func(r *http.Request) (string, error) { return authenticatedUser(r), nil } // your own function
+	cart := keyfuncs.Join(keyfuncs.Const("cart"), user)
+	chat := keyfuncs.Join(keyfuncs.Const("chat"), user, keyfuncs.PathValue("session"))
+	return user, cart, chat
+}
+
+func docsJoin(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) http.Handler, error) {
+	sharer, err := join.For(locks) // only redislock shares between pods
+	if err != nil {
+		return nil, err
+	}
+	guard := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user))
+	return guard, nil
+}
+
+func docsReplay(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) http.Handler, error) {
+	recorder, err := replay.For(locks, 24*time.Hour)
+	if err != nil {
+		return nil, err
+	}
+	guard := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user))
+	return guard, nil
+}
+
+// TestRequestDocs runs the code of keys.md, duplicates.md and retries.md.
+func TestRequestDocs(t *testing.T) {
+	locks := sitetest.OpenLocks(t, redistest.Start(t))
+	user, cart, chat := docsKeys(func(*http.Request) string { return "ann" })
+	caller := middleware.WithCaller(keyfuncs.Join(user, keyfuncs.Header("X-Tenant")))
+	ignored := middleware.WithIgnoredHeaders("X-Edge-Timing")
+	_, err := middleware.NewGuard(locks, chat, caller, ignored)
+	require.NoError(t, err)
+	joined, err := docsJoin(locks, cart, user)
+	require.NoError(t, err)
+	recorded, err := docsReplay(locks, cart, user)
+	require.NoError(t, err)
+
+	pay := func(guard func(http.Handler) http.Handler, token string) http.Header {
+		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/pay", strings.NewReader(`{"amount":5}`))
+		r.Header = http.Header{"Idempotency-Key": {`"8e03978e"`}, "Authorization": {token}}
+		guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "paid") })).ServeHTTP(w, r)
+		require.Equal(t, "paid", w.Body.String())
+		return w.Header()
+	}
+	require.Equal(t, "leader", pay(joined, "old").Get("X-Reqlock"))
+	require.Empty(t, pay(recorded, "old").Get("Idempotency-Replayed"))
+	require.Equal(t, "true", pay(recorded, "refreshed").Get("Idempotency-Replayed"))
+}
