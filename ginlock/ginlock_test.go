@@ -123,7 +123,7 @@ func TestUseOnRouterPassesWhatMatchedNoRoute(t *testing.T) {
 }
 
 // Denied: no later handler runs, and one before it sees the status.
-func TestH34_DeniedAborts(t *testing.T) {
+func TestRejectedRequestAbortsTheChain(t *testing.T) {
 	locks := memlock.New()
 	lease, err := locks.Acquire(t.Context(), "u1", lock.Options{})
 	require.NoError(t, err)
@@ -179,7 +179,7 @@ func TestRequestOfTheHandlers(t *testing.T) {
 		got, ok := lock.From(c)
 		assert.True(t, ok, "ContextWithFallback")
 		assert.Same(t, lease, got)
-		// H33: what swaps the writer and leaves it.
+		// What swaps the writer and leaves it.
 		c.Writer = &swapped{c.Writer}
 		c.String(http.StatusCreated, "made")
 	})
@@ -193,7 +193,7 @@ func TestRequestOfTheHandlers(t *testing.T) {
 type swapped struct{ gin.ResponseWriter }
 
 // The next token is only written once the client has read the one before.
-func TestA28_TokensArriveOneByOne(t *testing.T) {
+func TestTokensArriveOneByOne(t *testing.T) {
 	tokens := strings.Fields("one two three four five")
 	for _, p := range protocols {
 		t.Run(p.name, func(t *testing.T) {
@@ -230,7 +230,7 @@ func TestA28_TokensArriveOneByOne(t *testing.T) {
 }
 
 // The client hangs up while its handler holds the key.
-func TestL1_ClientHangsUp(t *testing.T) {
+func TestDisconnectReleasesTheKey(t *testing.T) {
 	var seen guardtest.Events
 	locks := memlock.New()
 	started := make(chan struct{})

@@ -62,7 +62,7 @@ func unzip(t *testing.T, a answer) string {
 
 // gin's writer may be swapped while handlers run: further out, further in, and by the
 // handler itself.
-func TestH33_WriterIsSwapped(t *testing.T) {
+func TestJoinWorksWithReplacedWriters(t *testing.T) {
 	large := strings.Repeat("0123456789abcdef", 8<<10)
 	handlers := []struct {
 		name string
@@ -153,7 +153,7 @@ func TestH33_WriterIsSwapped(t *testing.T) {
 
 // A writer that a handler leaves in the place of gin's when it panics is not there for the
 // recovery.
-func TestH33_WriterIsSwappedAndTheHandlerPanics(t *testing.T) {
+func TestPanicRestoresTheReplacedWriter(t *testing.T) {
 	g := newGate()
 	router := gin.New()
 	router.POST("/", func(c *gin.Context) {

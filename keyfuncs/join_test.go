@@ -32,7 +32,7 @@ func TestJoin(t *testing.T) {
 	missing(`keyfuncs: header "A": missing`).check(t, keyfuncs.Join(keyfuncs.Header("A"), keyfuncs.Header("B")), request())
 }
 
-func TestH20_DifferentPartsNeverShareAKey(t *testing.T) {
+func TestJoinGivesDifferentPartsDifferentKeys(t *testing.T) {
 	big := strings.Repeat("x", 100_000)
 	lists := [][]string{
 		{"a:b", "c"}, {"a", "b:c"}, {"a", "b", "c"}, {"a:b:c"}, {"a", "b"}, {"a:b"}, {"a"}, {"a:"}, {":a"}, {":"}, {":", ":"}, {"::"}, {":::"},
@@ -52,7 +52,7 @@ func TestH20_DifferentPartsNeverShareAKey(t *testing.T) {
 	assert.Len(t, seen, len(lists))
 }
 
-func TestH20_ThroughARequest(t *testing.T) {
+func TestJoinSeparatesHeaderAndPathValue(t *testing.T) {
 	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
 	of := func(user, session string) *http.Request {
 		r := request("X-User-ID", user)

@@ -49,7 +49,7 @@ func TestRemoteIP_Peer(t *testing.T) {
 	}
 }
 
-func TestH16_OnlyTrustedProxiesCountedFromTheRight(t *testing.T) {
+func TestRemoteIPSkipsTrustedProxiesFromTheRight(t *testing.T) {
 	broken := malformed(`keyfuncs: header "X-Forwarded-For": malformed: holds what is not an address`)
 	proxies := keyfuncs.RemoteIP(prefix("10.0.0.0/8"), prefix("2001:db8:aaaa::/48"), prefix("::ffff:192.0.2.0/120"))
 	for name, c := range map[string]struct {
@@ -91,7 +91,7 @@ func TestH16_OnlyTrustedProxiesCountedFromTheRight(t *testing.T) {
 
 // Whatever a client sends, the proxy appends the client's own address, and
 // that one is the key.
-func TestH16_NothingAClientSendsChangesItsKey(t *testing.T) {
+func TestRemoteIPIgnoresForgedEntries(t *testing.T) {
 	f := keyfuncs.RemoteIP(prefix("10.0.0.0/8"))
 	entry := rapid.OneOf(rapid.String(), rapid.SampledFrom([]string{"10.0.0.2", "6.6.6.6", "::1", "", ",", "unknown", "203.0.113.8"}))
 	rapid.Check(t, func(t *rapid.T) {

@@ -45,10 +45,10 @@ func TestDenials(t *testing.T) {
 		{"empty", free, keyError(nil), 400, middleware.NoKey, "key: missing", "invalid_request_error", "no_key", ""},
 		{"too large", free, keyError(&http.MaxBytesError{Limit: 7}), 413, middleware.BodyTooLarge, "the request body is too large: the limit is 7 bytes", "invalid_request_error", "body_too_large", ""},
 		{"key failed", free, keyError(errSecret), 500, middleware.KeyFailed, "the key of the request could not be determined", "server_error", "key_failed", ""},
-		{"H15 busy", busy(lock.ErrBusy), user, 429, middleware.Busy, "another request with the same key is still being served", "rate_limit_exceeded", "session_busy", "1"},
-		{"H15 queue full", busy(lock.ErrQueueFull), user, 429, middleware.QueueFull, "too many requests with the same key are waiting", "rate_limit_exceeded", "queue_full", "1"},
-		{"H17 unavailable", &stub{err: errors.Join(lock.ErrUnavailable, errSecret)}, user, 503, middleware.Unavailable, "the lock service is unavailable", "server_error", "unavailable", "1"},
-		{"H17 unknown", &stub{err: errSecret}, user, 503, middleware.Unavailable, "the lock service is unavailable", "server_error", "unavailable", "1"},
+		{"busy", busy(lock.ErrBusy), user, 429, middleware.Busy, "another request with the same key is still being served", "rate_limit_exceeded", "session_busy", "1"},
+		{"queue full", busy(lock.ErrQueueFull), user, 429, middleware.QueueFull, "too many requests with the same key are waiting", "rate_limit_exceeded", "queue_full", "1"},
+		{"unavailable", &stub{err: errors.Join(lock.ErrUnavailable, errSecret)}, user, 503, middleware.Unavailable, "the lock service is unavailable", "server_error", "unavailable", "1"},
+		{"unknown", &stub{err: errSecret}, user, 503, middleware.Unavailable, "the lock service is unavailable", "server_error", "unavailable", "1"},
 	}
 	for _, tt := range tests {
 		for _, deny := range []struct {

@@ -20,7 +20,7 @@ func fingerprint(t *testing.T, r *http.Request, body string) string {
 	return f
 }
 
-func TestH35_WhatIsInTheFingerprint(t *testing.T) {
+func TestFingerprintDistinguishesRequests(t *testing.T) {
 	header := func(name string, lines ...string) func(*http.Request) {
 		return func(r *http.Request) { r.Header[name] = lines }
 	}

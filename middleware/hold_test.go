@@ -80,7 +80,7 @@ var errBroken = &struct{ text string }{"broken"}
 func panicsHere(http.ResponseWriter, *http.Request) { panic(errBroken) }
 
 // The client hangs up while its handler holds the key.
-func TestL1_ClientHangsUp(t *testing.T) {
+func TestDisconnectReleasesTheKey(t *testing.T) {
 	for _, p := range protocols {
 		t.Run(p.name, func(t *testing.T) {
 			var seen guardtest.Events

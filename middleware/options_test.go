@@ -76,7 +76,7 @@ func TestOptionsReachTheLocker(t *testing.T) {
 	}{
 		{"defaults", nil, lock.Options{Wait: middleware.DefaultWait}},
 		{"reject at once", []middleware.Option{middleware.WithWait(0)}, lock.Options{}},
-		{"L24: the wait may exceed the TTL", []middleware.Option{middleware.WithTTL(time.Second), middleware.WithWait(time.Minute)}, lock.Options{TTL: time.Second, Wait: time.Minute}},
+		{"the wait may exceed the TTL", []middleware.Option{middleware.WithTTL(time.Second), middleware.WithWait(time.Minute)}, lock.Options{TTL: time.Second, Wait: time.Minute}},
 		{"queue", []middleware.Option{middleware.WithMaxQueue(7)}, lock.Options{Wait: middleware.DefaultWait, MaxQueue: 7}},
 		{"the last wins", []middleware.Option{middleware.WithWait(time.Second), middleware.WithWait(time.Minute)}, lock.Options{Wait: time.Minute}},
 	}

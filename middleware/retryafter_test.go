@@ -19,7 +19,7 @@ import (
 
 // A client that is turned away and comes back when it is told to is served,
 // and is not told to wait for very much longer than that.
-func TestH13_H14_H15_RetryAfterIsWhenTheKeyIsFree(t *testing.T) {
+func TestRetryAfterIsWhenTheKeyIsFree(t *testing.T) {
 	for _, hold := range []time.Duration{time.Millisecond, 300 * time.Millisecond, 1100 * time.Millisecond, 4 * time.Second, 30 * time.Second} {
 		t.Run(hold.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -151,7 +151,7 @@ func TestABodyThatTheKeyFunctionHasReadIsShared(t *testing.T) {
 }
 
 // Whatever the fingerprint says, keys, methods and origins are told apart.
-func TestH1_H35_WhatAlwaysTellsRequestsApart(t *testing.T) {
+func TestKeyMethodAndOriginAlwaysDistinguishRequests(t *testing.T) {
 	same := middleware.WithFingerprint(func(*http.Request, []byte) (string, error) { return "the same", nil })
 	work := func(change func(*http.Request)) string {
 		var s scripted

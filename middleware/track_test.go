@@ -72,7 +72,7 @@ func (everything) EnableFullDuplex() error                      { return nil }
 
 // A handler finds the interfaces that the writer underneath offers, no more
 // and no less.
-func TestH31_OptionalInterfaces(t *testing.T) {
+func TestWriterKeepsOptionalInterfaces(t *testing.T) {
 	type (
 		W = http.ResponseWriter
 		F = http.Flusher
@@ -246,7 +246,7 @@ func requireSameInterfaces(t *testing.T, w http.ResponseWriter) {
 
 // Early hints come before the response, they are not it. (That a handler which
 // only sent those is still answered for is in TestCutOffBeforeAnythingWasWritten.)
-func TestH32_EarlyHints(t *testing.T) {
+func TestEarlyHintsPrecedeTheResponse(t *testing.T) {
 	for _, p := range protocols {
 		t.Run(p.name, func(t *testing.T) {
 			srv := guarded(t, p, newGuard(t, memlock.New()), func(w http.ResponseWriter, _ *http.Request) {
@@ -273,7 +273,7 @@ func TestH32_EarlyHints(t *testing.T) {
 }
 
 // The next token is only written once the client has read the one before.
-func TestA28_TokensArriveOneByOne(t *testing.T) {
+func TestTokensArriveOneByOne(t *testing.T) {
 	tokens := strings.Fields("one two three four five")
 	for _, p := range protocols {
 		t.Run(p.name, func(t *testing.T) {

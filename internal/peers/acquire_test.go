@@ -15,7 +15,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// L2: the caller gives up while its command is on the way. redsync cleans up
+// The caller gives up while its command is on the way. redsync cleans up
 // with the same context, which is done, so nothing is sent; the command arrives
 // all the same, and the key is held by nobody until its TTL has passed.
 //

@@ -13,7 +13,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// L6: the holder asks for more time and hears nothing. Its key goes to somebody
+// The holder asks for more time and hears nothing. Its key goes to somebody
 // else while Extend still waits, which it does for ten seconds, two attempts of
 // go-redis; it has no bound of its own. Nothing else tells the holder, unless it looks at Until and a clock.
 func TestHazardExtensionOutlastsLease(t *testing.T) {
@@ -108,7 +108,7 @@ func TestHazardSilentReacquisition(t *testing.T) {
 	})
 }
 
-// L9: Valid asks Redis and says what was true when Redis answered, even where
+// Valid asks Redis and says what was true when Redis answered, even where
 // the lock has run out by the time the answer is there. It is deprecated for
 // that; Until, with the caller's own look at the clock, is right, and so is what
 // Lock and Extend report: all of them count from before the command was sent.

@@ -126,7 +126,7 @@ func TestSmallLimitsAreUsed(t *testing.T) {
 
 // A month of which the caller has told the store ends by the store's clock, and the caller
 // that is behind or ahead does not matter.
-func TestA10_CalendarBoundary(t *testing.T) {
+func TestCalendarWindowEndsByTheStoreClock(t *testing.T) {
 	paris, err := time.LoadLocation("Europe/Paris")
 	require.NoError(t, err)
 	month := func(m time.Month) time.Time { return time.Date(2024, m, 1, 0, 0, 0, 0, paris) }
@@ -213,7 +213,7 @@ func TestClockSetForward(t *testing.T) {
 
 // A settle that is told of less than there was reserved takes nothing from others, whatever
 // the clock has done.
-func TestA13_NeverBelowZero(t *testing.T) {
+func TestSettleNeverCountsBelowZero(t *testing.T) {
 	const minute = 60_000
 	start := at - at%minute
 	var s subject

@@ -21,7 +21,7 @@ func fromOutside(next http.Handler) http.Handler {
 	})
 }
 
-func TestH1HeadersFromOutsideAreEachRequestsOwn(t *testing.T) {
+func TestOuterHeadersAreNotShared(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		p.outside = fromOutside
 		s := serve(t, p)
@@ -58,7 +58,7 @@ func TestH1HeadersFromOutsideAreEachRequestsOwn(t *testing.T) {
 	})
 }
 
-func TestH1OtherOriginsHaveTheirOwn(t *testing.T) {
+func TestDifferentOriginsDoNotJoin(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		p.inside = fromOutside // as where CORS is the handler's own business
 		s := serve(t, p)

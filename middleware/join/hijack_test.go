@@ -30,7 +30,7 @@ func echo(t *testing.T, w http.ResponseWriter) {
 	}
 }
 
-func TestH31Upgrade(t *testing.T) {
+func TestUpgradeRequestCanHijack(t *testing.T) {
 	s := serve(t, setup{})
 	for range 2 { // one after the other
 		conn, err := net.Dial("tcp", s.Listener.Addr().String())
@@ -59,7 +59,7 @@ func TestH31Upgrade(t *testing.T) {
 }
 
 // That a request ends in a connection of its own its handler knows alone.
-func TestH31HijackWithoutUpgrade(t *testing.T) {
+func TestHijackedResponseIsNotShared(t *testing.T) {
 	raw := func(text string) func(http.ResponseWriter, *http.Request) {
 		return func(w http.ResponseWriter, _ *http.Request) {
 			conn, rw, err := http.NewResponseController(w).Hijack()
@@ -91,7 +91,7 @@ func TestH31HijackWithoutUpgrade(t *testing.T) {
 }
 
 // A response that was begun before the connection is taken over is broken for followers.
-func TestH31HijackAfterTheHead(t *testing.T) {
+func TestHijackAfterTheHeaderAbortsFollowers(t *testing.T) {
 	s := serve(t, setup{})
 	leader, c := s.lead(s.get("leader"))
 	follower := s.join(1)[0]
@@ -113,7 +113,7 @@ func TestH31HijackAfterTheHead(t *testing.T) {
 }
 
 // The connection stays usable when its handler has returned.
-func TestH31HijackAfterTheHeadOutlivesTheHandler(t *testing.T) {
+func TestHijackedConnectionOutlivesTheHandler(t *testing.T) {
 	s := serve(t, setup{})
 	leader, c := s.lead(s.get("leader"))
 	c.write("half")

@@ -49,7 +49,7 @@ func set(name string, values ...string) func(*http.Request) {
 	return func(r *http.Request) { r.Header[http.CanonicalHeaderKey(name)] = values }
 }
 
-func TestH35WhatTellsRequestsApart(t *testing.T) {
+func TestDifferentRequestsDoNotJoin(t *testing.T) {
 	tests := []struct {
 		name   string
 		differ func(r *http.Request)
@@ -92,7 +92,7 @@ func TestH35WhatTellsRequestsApart(t *testing.T) {
 	})
 }
 
-func TestH35HeadDoesNotAnswerGet(t *testing.T) {
+func TestGetDoesNotJoinHead(t *testing.T) {
 	s := serve(t, setup{})
 	request := func(method string) *http.Request {
 		r := s.request(method, "/", "")

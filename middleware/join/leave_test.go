@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestH6LeaderLeavesWhileItWaitsForTheKey(t *testing.T) {
+func TestLeaderLeavesWhileItWaitsForTheKey(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		s := serve(t, p)
 		release := s.hold()
@@ -34,7 +34,7 @@ func TestH6LeaderLeavesWhileItWaitsForTheKey(t *testing.T) {
 	})
 }
 
-func TestH6LeaderLeavesBeforeTheHead(t *testing.T) {
+func TestLeaderLeavesBeforeTheHeader(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		s := serve(t, p)
 		leader, c := s.lead(s.get("leader"))
@@ -50,8 +50,8 @@ func TestH6LeaderLeavesBeforeTheHead(t *testing.T) {
 	})
 }
 
-// H3: what the leader has read, and what it has not, is the followers' just once.
-func TestH3H6LeaderLeavesInMidStream(t *testing.T) {
+// What the leader has read, and what it has not, is the followers' just once.
+func TestLeaderLeavesInMidStream(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		s := serve(t, p)
 		leader, c := s.lead(s.get("leader"))
@@ -72,7 +72,7 @@ func TestH3H6LeaderLeavesInMidStream(t *testing.T) {
 	})
 }
 
-func TestH6FollowerLeavesAlone(t *testing.T) {
+func TestFollowerLeavesWithoutAffectingOthers(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		s := serve(t, p)
 		leader, c := s.lead(s.get("leader"))
@@ -92,7 +92,7 @@ func TestH6FollowerLeavesAlone(t *testing.T) {
 
 // A request that comes when all others have left has nothing to do with their handler,
 // which is told to stop, but for waiting until it has.
-func TestH6LastOneLeaves(t *testing.T) {
+func TestHandlerIsCancelledWhenTheLastClientLeaves(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		for _, streams := range []bool{false, true} {
 			s := serve(t, p)
@@ -129,7 +129,7 @@ func TestH6LastOneLeaves(t *testing.T) {
 }
 
 // Nobody is left in line for a response that nobody waits for.
-func TestH6AllLeaveWhileTheyWaitForTheKey(t *testing.T) {
+func TestWaitEndsWhenAllClientsLeave(t *testing.T) {
 	s := serve(t, setup{})
 	release := s.hold()
 	leader := s.send(s.get("leader"))
@@ -145,7 +145,7 @@ func TestH6AllLeaveWhileTheyWaitForTheKey(t *testing.T) {
 }
 
 // Values of the leader's context are the handler's even when the leader has left.
-func TestH6TheHandlerKeepsItsContextsValues(t *testing.T) {
+func TestHandlerKeepsContextValuesAfterTheLeaderLeaves(t *testing.T) {
 	s := serve(t, setup{outside: signIn})
 	leader, c := s.lead(s.get("ann"))
 	follower := s.join(1)[0]
@@ -159,7 +159,7 @@ func TestH6TheHandlerKeepsItsContextsValues(t *testing.T) {
 }
 
 // A client that only says that it will send nothing more still reads.
-func TestH6_AHalfClosedClientGetsAll(t *testing.T) {
+func TestHalfClosedClientGetsTheWholeResponse(t *testing.T) {
 	s := serve(t, setup{})
 	conn, err := net.Dial("tcp", s.Listener.Addr().String())
 	require.NoError(t, err)
@@ -186,7 +186,7 @@ type fails struct{ http.ResponseWriter }
 func (fails) Write([]byte) (int, error) { return 0, errors.New("the disk is full") }
 
 // A writer further out that fails has a client that has left, to the handler.
-func TestH6_AWriterThatFails(t *testing.T) {
+func TestFailedWriteCountsAsDisconnect(t *testing.T) {
 	s := serve(t, setup{outside: func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { next.ServeHTTP(fails{w}, r) })
 	}})

@@ -24,7 +24,7 @@ func (d dead) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lea
 }
 
 // In an outage nobody is told that somebody else has the key.
-func TestL23_FollowersInAnOutage(t *testing.T) {
+func TestFollowersAreNotRejectedAsBusyInAnOutage(t *testing.T) {
 	t.Parallel()
 	for _, wait := range []time.Duration{0, 300 * time.Millisecond} {
 		p := setup{guard: []middleware.Option{middleware.WithWait(wait)}}

@@ -35,7 +35,7 @@ func (c *recovery) around(next http.Handler) http.Handler {
 	})
 }
 
-func TestH7Panics(t *testing.T) {
+func TestHandlerPanicFailsFollowers(t *testing.T) {
 	boom := func() { panic("boom") }
 	abort := func() { panic(http.ErrAbortHandler) }
 	tests := []struct {
@@ -98,7 +98,7 @@ func swallow(next http.Handler) http.Handler {
 }
 
 // What is broken off is not taken for whole, whoever recovers.
-func TestH7_PanicThatIsSwallowedFurtherOut(t *testing.T) {
+func TestRecoveredPanicStillAbortsTheResponse(t *testing.T) {
 	for _, cookie := range []bool{false, true} {
 		t.Run(map[bool]string{false: "shared", true: "not shared"}[cookie], func(t *testing.T) {
 			eachProtocol(t, func(t *testing.T, p setup) {

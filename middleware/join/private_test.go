@@ -10,7 +10,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/join"
 )
 
-func TestH2WhatIsNotForOthers(t *testing.T) {
+func TestPrivateResponsesAreNotShared(t *testing.T) {
 	tests := []struct {
 		name, header, value string
 		outside             bool // set by a middleware around the guard
@@ -91,7 +91,7 @@ func TestH2WhatIsNotForOthers(t *testing.T) {
 }
 
 // A response that says nothing until its handler returns is for others or not all the same.
-func TestH2CookieWithoutABody(t *testing.T) {
+func TestCookieWithoutABodyIsNotShared(t *testing.T) {
 	s := serve(t, setup{})
 	leader, c := s.lead(s.get("leader"))
 	follower := s.join(1)[0]

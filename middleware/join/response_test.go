@@ -141,7 +141,7 @@ func TestEveryResponseIsAsWithoutTheGuard(t *testing.T) {
 }
 
 // 103 is for who was first, and 201 for all.
-func TestH32EarlyHints(t *testing.T) {
+func TestEarlyHintsReachOnlyTheLeader(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		s := serve(t, p)
 		hints := make(map[string]*atomic.Int32)

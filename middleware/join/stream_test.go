@@ -14,7 +14,7 @@ import (
 )
 
 // Nothing in the request says that the response is a stream.
-func TestH29EachTokenAsItIsWritten(t *testing.T) {
+func TestFollowersGetEachTokenAsItIsWritten(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		s := serve(t, p)
 		leader, c := s.lead(s.get("leader"))
@@ -45,7 +45,7 @@ func TestH29EachTokenAsItIsWritten(t *testing.T) {
 	})
 }
 
-func TestH30LongStream(t *testing.T) {
+func TestLongStreamUsesBoundedMemory(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}

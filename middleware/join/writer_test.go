@@ -61,7 +61,7 @@ func (u unwraps) Header() http.Header                  { return u.of.Header() }
 func (u unwraps) Write(p []byte) (int, error)          { return u.of.Write(p) }
 func (u unwraps) WriteHeader(status int)               { u.of.WriteHeader(status) }
 
-func TestH31OfferedAsUnderneath(t *testing.T) {
+func TestWriterKeepsOptionalInterfaces(t *testing.T) {
 	b := bare{httptest.NewRecorder()}
 	f, h, r, p := flusher{}, hijacker{}, reader{b}, pusher{}
 	tests := []struct {
@@ -160,7 +160,7 @@ func TestH31OfferedAsUnderneath(t *testing.T) {
 	}
 }
 
-func TestH31OfferedAsByNetHTTP(t *testing.T) {
+func TestWriterKeepsTheInterfacesOfNetHTTP(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		offers := make(chan offer, 1)
 		p.handler = func(w http.ResponseWriter, _ *http.Request) { offers <- offered(w) }
@@ -177,7 +177,7 @@ func TestH31OfferedAsByNetHTTP(t *testing.T) {
 }
 
 // Deadlines and full duplex are reached as well.
-func TestH31ResponseController(t *testing.T) {
+func TestResponseControllerReachesTheConnection(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		s := serve(t, p)
 		v, c := s.lead(s.get(""))

@@ -15,8 +15,8 @@ func zone(t *testing.T, name string) *time.Location {
 	return z
 }
 
-// A10: a month is that of the calendar, in a zone, and so is a day.
-func TestA10_Calendars(t *testing.T) {
+// A month is that of the calendar, in a zone, and so is a day.
+func TestCalendarWindowsFollowTheTimeZone(t *testing.T) {
 	tests := []struct {
 		name, zone, now string
 		calendar        func(*time.Location) Calendar

@@ -21,8 +21,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// A1: of five calls at once that would spend more together than is left, those run that fit.
-func TestA1_OnlyWhatFits(t *testing.T) {
+// Of five calls at once that would spend more together than is left, those run that fit.
+func TestConcurrentRequestsRunOnlyIfTheyFit(t *testing.T) {
 	eachStore(t, func(t *testing.T, p setup) {
 		gate := guardtest.NewGate()
 		defer gate.Open()
@@ -49,8 +49,8 @@ func (s *site) requireRuns(n int) {
 	require.EqualValues(s.t, n, s.runs.Load())
 }
 
-// A5: a request that is turned away for one limit spends nothing of another.
-func TestA5_DeniedRequestsAreFree(t *testing.T) {
+// A request that is turned away for one limit spends nothing of another.
+func TestRejectedRequestsAreFree(t *testing.T) {
 	eachStore(t, func(t *testing.T, p setup) {
 		gate := guardtest.NewGate()
 		defer gate.Open()
@@ -72,9 +72,9 @@ func TestA5_DeniedRequestsAreFree(t *testing.T) {
 	})
 }
 
-// A2 A4 A17: a slot is taken for as long as the handler runs, and free again whatever becomes
+// A slot is taken for as long as the handler runs, and free again whatever becomes
 // of it.
-func TestA2_A4_A17_SlotsAreFreed(t *testing.T) {
+func TestConcurrencyIsFreedHoweverTheHandlerEnds(t *testing.T) {
 	ends := map[string]func(http.ResponseWriter, *http.Request){
 		"returns":           guardtest.Nothing,
 		"refuses":           func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "no", http.StatusBadRequest) },
@@ -120,8 +120,8 @@ func TestA2_A4_A17_SlotsAreFreed(t *testing.T) {
 	})
 }
 
-// A6: a request that says nothing of how much it will spend is not refused for that.
-func TestA6_SmallLimits(t *testing.T) {
+// A request that says nothing of how much it will spend is not refused for that.
+func TestDefaultEstimateFitsSmallLimits(t *testing.T) {
 	eachStore(t, func(t *testing.T, p setup) {
 		p.limits = []quota.Limit{quota.Tokens(100, time.Minute), quota.Tokens(5000, quota.PerDay(nil))}
 		p.handler = said("10")

@@ -16,7 +16,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
-// L2, of budgets: who was not told that it has reserved does nothing, so it is not charged,
+// Who was not told that it has reserved does nothing, so it is not charged,
 // and has no slot.
 func TestLostReservationsCostNothing(t *testing.T) {
 	for name, lose := range map[string]func(t *testing.T, line *redistest.Proxy, reserve func(context.Context) error){

@@ -48,9 +48,9 @@ func openAllKinds(t *testing.T, client func() redis.UniversalClient) (pods [2]*s
 	return pods
 }
 
-// A11: all that there is of a subject is in one slot of a Cluster, beside the lock of a guard
+// All that there is of a subject is in one slot of a Cluster, beside the lock of a guard
 // that may be in another one. Subjects on each master spend what they may, and no more.
-func TestA11_PodsOnACluster(t *testing.T) {
+func TestPodsShareBudgetsOnACluster(t *testing.T) {
 	t.Parallel()
 	cluster := redistest.StartCluster(t)
 	pods := openAllKinds(t, func() redis.UniversalClient { return cluster.Client() })

@@ -38,9 +38,9 @@ func events(w http.ResponseWriter, all ...string) {
 	}
 }
 
-// A15: what a handler has spent is what its response says, or what was seen of it; where
+// What a handler has spent is what its response says, or what was seen of it; where
 // nothing was, it is the prompt, or the estimate.
-func TestA15_WhatIsCharged(t *testing.T) {
+func TestChargeFollowsTheResponse(t *testing.T) {
 	const prompt, reserved = 2, 52 // see chat
 	tests := []struct {
 		name    string
@@ -100,8 +100,8 @@ func TestA15_WhatIsCharged(t *testing.T) {
 	})
 }
 
-// A15: a client that leaves has spent what it was sent.
-func TestA15_ClientLeaves(t *testing.T) {
+// A client that leaves has spent what it was sent.
+func TestDisconnectedClientPaysForSentTokens(t *testing.T) {
 	eachStore(t, func(t *testing.T, p setup) {
 		p.limits = []quota.Limit{quota.Tokens(1000, time.Hour)}
 		p.handler = func(w http.ResponseWriter, r *http.Request) {
