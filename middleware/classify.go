@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/reqlock/reqlock/internal/fingerprint"
+	"github.com/reqlock/reqlock/internal/operation"
 	"github.com/reqlock/reqlock/internal/reqbody"
 	"github.com/reqlock/reqlock/keyfuncs"
 )
@@ -34,6 +35,11 @@ func (req *request) classify() (err error) {
 		if plan, err = g.recorder.Plan(r); err != nil {
 			return deny(BadIdempotencyKey, err.Error(), err)
 		}
+	}
+	if plan.Key == operation.PerKey {
+		req.work = fingerprint.Digest(nil).With("per key", req.key).Sum()
+		req.entry = &entry{Entry: Entry{Key: req.key, Name: req.work, Work: req.work, Keyed: true}, detach: plan.Detach}
+		return nil
 	}
 	keyed := plan.Key != ""
 	plan.Records = plan.Records && (keyed || shareable(r))

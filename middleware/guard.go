@@ -78,16 +78,19 @@ func (g *Guard) Interrupt(ctx context.Context, key string) (bool, error) {
 // A panic or runtime.Goexit in next continues after the key is released. Serve
 // itself panics with [http.ErrAbortHandler] to abort a partial response.
 func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler) (ran bool) {
-	if r.Method == http.MethodOptions || g.skip != nil && g.skip(r) {
+	if g.skips(r) {
 		next.ServeHTTP(w, r)
 		return true
+	}
+	req := g.newRequest(w, r, next)
+	defer req.buffers.Close()
+	if err := req.verify(); err != nil {
+		return req.respond(req.reject(err))
 	}
 	if g.resumer != nil && g.resumer.Reconnects(r) {
 		g.Resume(w, r)
 		return false
 	}
-	req := g.newRequest(w, r, next)
-	defer req.buffers.Close()
 	if err := req.classify(); err != nil {
 		return req.respond(req.reject(err))
 	}

@@ -23,6 +23,7 @@ type config struct {
 	grace         time.Duration // argument of WithInterrupt
 	fallbackLocks lock.Locker
 	skip          func(*http.Request) bool
+	verify        func(*http.Request, []byte) error
 	deny          DenyFunc
 
 	observer       lock.Observer
@@ -137,7 +138,7 @@ func WithInterrupt(grace time.Duration) Option {
 }
 
 // WithSkip passes a request directly to the handler if skip returns true. OPTIONS
-// requests are always skipped.
+// requests are always skipped, except with [WithVerify].
 //
 // The guard calls skip concurrently, once per request, before the key function.
 // skip must not read the body.

@@ -12,6 +12,7 @@ type Reason string
 // The reasons of every guard, with their HTTP status.
 const (
 	NoKey        Reason = "no_key"         // 400: a value that the key needs is missing or malformed
+	Unverified   Reason = "unverified"     // 401: the function of WithVerify returned an error
 	Interrupted  Reason = "interrupted"    // 409: a newer request or Guard.Interrupt stopped the request
 	BodyTooLarge Reason = "body_too_large" // 413: the guard must read the body, and the body exceeds the limit
 	Busy         Reason = "busy"           // 429: the key was not free within WithWait
@@ -56,6 +57,7 @@ var reasons = map[Reason]struct {
 	detail string
 }{
 	NoKey:             {http.StatusBadRequest, "the request is missing a value that its lock key needs"},
+	Unverified:        {http.StatusUnauthorized, "the signature of the request could not be verified"},
 	Interrupted:       {http.StatusConflict, "the request was interrupted"},
 	BodyTooLarge:      {http.StatusRequestEntityTooLarge, "the request body is too large"},
 	Busy:              {http.StatusTooManyRequests, "another request with the same key is still being served"},

@@ -5,6 +5,9 @@ import (
 	"errors"
 	"net/http"
 	"time"
+
+	"github.com/reqlock/reqlock/internal/operation"
+	"github.com/reqlock/reqlock/middleware/records"
 )
 
 // WithReplay records the responses to requests with an Idempotency-Key, and replays
@@ -52,15 +55,19 @@ type Recorder interface {
 	Claim(w http.ResponseWriter, r *http.Request, e Entry, fence uint64) (Claim, error)
 }
 
-// handlerContext returns req.ctx with the values that the Recorder adds.
+// handlerContext returns req.ctx with the operation ID and the values that the Recorder adds.
 func (req *request) handlerContext() context.Context {
+	ctx := req.ctx
+	if e := req.entry; e != nil && e.Keyed {
+		ctx = operation.NewContext(ctx, records.ID{Key: e.Key, Name: e.Name})
+	}
 	rec, ok := req.guard.recorder.(interface {
 		HandlerContext(context.Context, *http.Request, Claim) context.Context
 	})
 	if !ok || req.recordedByOuter() {
-		return req.ctx
+		return ctx
 	}
-	return rec.HandlerContext(req.ctx, req.r, req.claim)
+	return rec.HandlerContext(ctx, req.r, req.claim)
 }
 
 // A Plan describes how a request is recorded. The zero value records nothing.

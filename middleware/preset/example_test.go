@@ -1,10 +1,12 @@
 package preset_test
 
 import (
+	"errors"
 	"fmt"
 	"log"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -67,4 +69,38 @@ func ExamplePayments() {
 	// charging the card
 	// 201
 	// 201
+}
+
+func ExampleWebhook() {
+	locks := memlock.New() // in production: pglock.New, redislock.New or redsynclock.New
+	guard, err := preset.Webhook(locks, preset.WebhookConfig{
+		Source:  "stripe",
+		EventID: keyfuncs.JSON("id"),
+		Verify: func(r *http.Request, body []byte) error {
+			// In production: return webhook.ValidatePayload(body, r.Header.Get("Stripe-Signature"), secret)
+			if r.Header.Get("Stripe-Signature") != "valid" {
+				return errors.New("wrong signature")
+			}
+			return nil
+		},
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	handler := httplock.Wrap(guard)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Println("shipping the order")
+		w.WriteHeader(http.StatusNoContent)
+	}))
+
+	for _, signature := range []string{"forged", "valid", "valid"} {
+		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", strings.NewReader(`{"id":"evt_1"}`))
+		r.Header.Set("Stripe-Signature", signature)
+		handler.ServeHTTP(w, r)
+		fmt.Println(w.Code)
+	}
+	// Output:
+	// 401
+	// shipping the order
+	// 204
+	// 204
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/ginctx"
+	"github.com/reqlock/reqlock/internal/operation"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
@@ -84,7 +85,8 @@ func (rec *Recorder) HandlerContext(ctx context.Context, r *http.Request, c midd
 	if !ok {
 		return ctx
 	}
-	s := &saver{recorder: rec, lease: lease, keyed: len(r.Header["Idempotency-Key"]) > 0}
+	op, _ := operation.From(ctx) // A webhook has an operation, but no Idempotency-Key.
+	s := &saver{recorder: rec, lease: lease, keyed: len(r.Header["Idempotency-Key"]) > 0 || op.Key == lease.Key()}
 	s.claim, _ = c.(*claim)
 	return context.WithValue(ctx, saverKey{}, s)
 }

@@ -1,0 +1,85 @@
+package preset
+
+import (
+	"cmp"
+	"errors"
+	"net/http"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/operation"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/replay"
+)
+
+// WebhookConfig configures [Webhook].
+type WebhookConfig struct {
+	// Source names the endpoint, such as "stripe". It is required. If two endpoints must both
+	// process one event, they need different names.
+	Source string
+
+	// EventID returns the ID that all deliveries of an event share, such as keyfuncs.JSON("id").
+	// It is required, and the signature must cover it. If several senders use the endpoint, add
+	// the sender with keyfuncs.Join.
+	EventID keyfuncs.Func
+
+	// Verify checks the signature of the raw body, usually with the sender's library. It is
+	// required. See [middleware.WithVerify].
+	Verify func(r *http.Request, body []byte) error
+
+	// Transactions declares that the handler calls replay.Save in its database transaction. The
+	// records must then be in PostgreSQL; see [replay.WithTransactions].
+	Transactions bool
+
+	// Keep is the time for which a processed event is remembered. The default is seven days.
+	Keep time.Duration
+
+	// Store is the Locker whose store holds the records. The default is the guard's Locker.
+	// zklock cannot store records, so it needs another Locker here.
+	Store lock.Locker
+}
+
+// Webhook returns the guard for a route that receives signed events. A delivery that fails
+// c.Verify gets 401. After the handler has answered with 2xx, further deliveries of the event get
+// that response. While the handler runs, they wait for it or get 409 or 429.
+//
+// After any other status, a panic or a crash, the next delivery runs the handler. The handler can
+// therefore repeat a part of its work, unless c.Transactions is set.
+//
+// The key is keyfuncs.Join(keyfuncs.Const(c.Source), c.EventID). Deliveries with the same key are
+// equal, even if their URLs, headers or bodies differ. Webhook also sets these options, followed
+// by opts:
+//
+//	middleware.WithVerify(c.Verify)
+//	middleware.WithMaxHold(5 * time.Minute)
+//	middleware.WithOutageWait(5 * time.Second)
+func Webhook(l lock.Locker, c WebhookConfig, opts ...middleware.Option) (*middleware.Guard, error) {
+	b := builder{name: "Webhook"}
+	if c.Source == "" {
+		b.errs = append(b.errs, errors.New("WebhookConfig.Source is empty"))
+	}
+	key := keyfuncs.Join(keyfuncs.Const(cmp.Or(c.Source, "Source")), b.required("EventID", c.EventID))
+	b.opts = []middleware.Option{middleware.WithMaxHold(5 * time.Minute)}
+	if c.Verify == nil {
+		b.errs = append(b.errs, errors.New("WebhookConfig.Verify is nil"))
+	} else {
+		b.opts = append(b.opts, middleware.WithVerify(c.Verify))
+	}
+	replayOpts := []replay.Option{replay.WithRepeatable(), replay.WithStorable(succeeded)}
+	if c.Transactions {
+		replayOpts = append(replayOpts, replay.WithTransactions())
+	}
+	recorder, err := replay.For(b.store(l, c.Store), cmp.Or(c.Keep, 7*24*time.Hour), replayOpts...)
+	b.add(middleware.WithReplay(eventRecorder{recorder}), err)
+	return b.build(l, key, opts)
+}
+
+func succeeded(r replay.Response) bool { return r.Status >= 200 && r.Status <= 299 }
+
+// An eventRecorder keeps one record for each key of the guard, and ignores the Idempotency-Key.
+type eventRecorder struct{ *replay.Recorder }
+
+func (eventRecorder) Plan(*http.Request) (middleware.Plan, error) {
+	return middleware.Plan{Records: true, Key: operation.PerKey, Detach: replay.DefaultDetach}, nil
+}
