@@ -1,6 +1,10 @@
 // Package ginlock is the gin middleware. Requests with the same key run the handlers after it
 // one after another, across all processes that share the [lock.Locker].
 //
+// For a chat, a payment or a webhook, build the guard with package
+// [github.com/reqlock/reqlock/middleware/preset] and pass it to [Wrap]. For a plain lock, use
+// [New]:
+//
 //	key := keyfuncs.Join(ginlock.Value("user"), keyfuncs.PathValue("session"))
 //	chats := router.Group("/sessions/:session", auth)
 //	chats.POST("/messages", ginlock.New(locks, key, middleware.WithWait(3*time.Second)), chat)

@@ -69,7 +69,7 @@ func (w *writer) begin() {
 		replace(w.Header(), w.held)
 		w.held = nil
 		w.ResponseWriter.WriteHeader(w.status)
-		w.gin.WriteHeaderNow() // nothing else uses it before there is a body
+		w.gin.WriteHeaderNow() // no other goroutine uses gin's writer before the body starts
 		replace(w.Header(), late)
 	case !w.Written():
 		w.size = 0
@@ -100,7 +100,7 @@ func (w *writer) WriteString(s string) (int, error) {
 
 func (w *writer) Flush() {
 	w.begin()
-	_ = http.NewResponseController(w.ResponseWriter).Flush() // not everything supports it
+	_ = http.NewResponseController(w.ResponseWriter).Flush() // gin's Flush cannot return an error
 }
 
 func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) {
@@ -136,7 +136,7 @@ func (w *writer) end(failed bool) (answered bool) {
 		return false
 	case w.Written():
 		w.begin()
-	case w.ctx.Err() != nil: // a status alone does not keep the guard from answering
+	case w.ctx.Err() != nil: // The handlers were stopped, so the guard can still send its denial.
 		w.gin.WriteHeader(w.status)
 	default:
 		w.ResponseWriter.WriteHeader(w.status)

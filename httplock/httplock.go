@@ -1,13 +1,16 @@
-// Package httplock is the net/http middleware: requests with equal keys reach
-// the handler one at a time, across every process that shares the
-// [lock.Locker].
+// Package httplock is the middleware for net/http, chi and echo. Requests with the same key run
+// the handler one after another, across all processes that share the [lock.Locker].
+//
+// For a chat, a payment or a webhook, build the guard with package
+// [github.com/reqlock/reqlock/middleware/preset] and pass it to [Wrap]. For a plain lock, use
+// [New]:
 //
 //	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
 //	guard := httplock.New(locks, key, middleware.WithWait(3*time.Second))
 //	mux.Handle("POST /sessions/{session}/messages", guard(chat))
 //
-// Package middleware says what happens to a request, what the options do, and
-// where the middleware belongs among others.
+// Package [middleware] describes the options, the stages of a request, and the position of the
+// guard among other middleware.
 package httplock
 
 import (
@@ -19,8 +22,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// New returns the middleware for a [middleware.Guard] of its own. It panics,
-// with an error that lists all of it, on what [middleware.NewGuard] refuses.
+// New returns middleware with a new [middleware.Guard]. If [middleware.NewGuard] returns an
+// error, New panics with that error, which lists every invalid argument.
 func New(l lock.Locker, key keyfuncs.Func, opts ...middleware.Option) func(http.Handler) http.Handler {
 	g, err := middleware.NewGuard(l, key, opts...)
 	if err != nil {
@@ -29,9 +32,9 @@ func New(l lock.Locker, key keyfuncs.Func, opts ...middleware.Option) func(http.
 	return Wrap(g)
 }
 
-// Wrap returns the middleware for a Guard that is used elsewhere, too: by
-// another route, or to interrupt. It panics where g is nil, as the middleware
-// does, when it wraps, where its handler is.
+// Wrap returns middleware for an existing Guard, for example one from a preset, or one that a
+// stop route also uses. Wrap panics if g is nil. The middleware panics if it is applied to a
+// nil handler.
 func Wrap(g *middleware.Guard) func(http.Handler) http.Handler {
 	if g == nil {
 		panic("httplock: Wrap: the Guard is nil")

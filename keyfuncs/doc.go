@@ -1,70 +1,63 @@
-// Package keyfuncs derives from a request the key that its lock is taken on.
+// Package keyfuncs derives lock keys from HTTP requests.
 //
-// A key is what a [Func] returns. Requests with equal keys run one after the
-// other, requests with different keys run side by side:
+// A [Func] returns the key of a request. Requests with the same key run one after another, and
+// requests with different keys run concurrently. Most keys combine two values with [Join]:
 //
-//	// one message at a time in each of a user's sessions
+//	// One lock for each session of each user.
 //	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
 //
 // # Choosing a key
 //
-// Name what must not be worked on twice at the same time, and nothing more:
+// The key should name exactly the thing that two requests must not change concurrently.
 //
-//   - The user plus the resource: user and session, user and cart, the order's
-//     id, the account's id. [Join] puts several parts into one key.
-//   - Take the user from your authentication: a header that your gateway sets
-//     and strips from what clients send, the value that an earlier handler has
-//     put into the context, or [Bearer]. The client does not choose it.
-//   - What the client may choose freely (a query parameter, a field of the
-//     body) is one more part beside the user, where a wrong value harms nobody
-//     but the client itself. Alone it lets a client escape the lock, by a new
-//     value for each request, or block somebody else's.
-//   - Never a global key ([Const] alone, the [Host] or the [Pattern] alone): all users
-//     would wait for each other.
-//   - Never an IP address for users: see [RemoteIP].
-//   - Read a part from where the handler reads it. A lock on the query's
-//     "session" guards nothing where the handler takes the one in the body.
-//   - Two guards that use one Locker share its keys: "u1" on one route is "u1"
-//     on the other. Where that is not wanted, start with a [Const] that names
-//     the kind: Join(Const("cart"), Header("X-User-ID")).
+//   - Use the resource, such as an order or an account. If the resource belongs to one user,
+//     such as a session or a cart, add the user.
+//   - Take the user from your authentication, so that the client cannot choose it. Use a
+//     context value, [Bearer], or a header that your gateway sets and removes from incoming
+//     requests.
+//   - If the client chooses a value freely, such as a query parameter or a body field, join it
+//     with the user. Otherwise a client can block another user's key. A client can also avoid
+//     the lock by sending a new value with each request.
+//   - Do not use [Const], [Host] or [Pattern] alone, because all users would share one lock.
+//   - Do not identify users by IP address; see [RemoteIP].
+//   - Read each value from the same place as the handler. A lock on the query's "session"
+//     protects nothing if the handler uses the "session" in the body.
+//   - Guards that share a Locker also share its keys. To separate two routes, add a namespace:
+//     Join(Const("cart"), Header("X-User-ID")).
 //
 // # Writing a Func
 //
-// Any function with the signature is a Func. It should be cheap, since it runs
-// before any lock limits how many run at once, and deterministic: the same
-// user and resource give the same key, in every process. It is run once per
-// request, on the goroutine of that request, and so concurrently with itself.
-// Keys are compared byte by byte; what counts as equal (case, Unicode normal
-// form, surrounding spaces) is for the Func to make equal.
+// Any function with the right signature is a Func. The guard calls it once per request, on the
+// request's goroutine, so it must be safe for concurrent use. It should be cheap, because it
+// runs before the lock. It must return the same key for the same user and resource in every
+// process. Keys are compared byte by byte, so the Func must normalize case, Unicode and spaces
+// if such differences do not matter.
 //
-// A Func says that its value is not there with an error that matches
-// [ErrMissing], and that it cannot be trusted with one that matches
-// [ErrMalformed]; [Error] is made for both. The text of these two kinds is
-// shown to clients, so it must hold no secret; that of other errors is not.
-// An empty value without an error is as good as missing: there is no default
-// key, since everybody without a value would share it.
+// If the value is absent, return an error that matches [ErrMissing]. If the value is invalid or
+// ambiguous, return one that matches [ErrMalformed]. [Error] can represent both. Clients see
+// the text of these errors, so it must not contain secrets. Clients do not see the text of
+// other errors. An empty key without an error counts as missing. There is no default key,
+// because all requests without a value would share it.
 //
 // # Ambiguous requests
 //
-// The Funcs of this package refuse with ErrMalformed what two readers may
-// understand differently, since a client could otherwise lock one thing and
-// work on another: header lines, cookies, query or form parameters of one name
-// with different values, JSON keys found twice, broken encodings.
+// If two parsers could read different values from one request, a client could lock one resource
+// while the handler changes another. The functions of this package therefore return
+// ErrMalformed for duplicate JSON keys, for invalid encodings, and for a header, cookie, query
+// parameter or form field that has several different values.
 //
 // # Bodies
 //
-// [JSON] and [FormValue] read up to a limit (see [MaxBody]) and leave the body whole
-// for the handler: in the request that they are given they replace r.Body by
-// one that starts at the first byte again. They wait for the client to send the
-// body, so the server should have a ReadTimeout.
+// [JSON] and [FormValue] read the body up to a limit; see [MaxBody]. They replace r.Body with a
+// reader that starts at the first byte, so the handler still gets the whole body. They block
+// until the client has sent the body, so the server should have a ReadTimeout.
 //
-// Whoever runs such a Func by hand must give it a shallow copy of the server's
-// request, as r.WithContext makes one, and pass that copy on. net/http tells by
-// the type of the Body in its own request whether a body that was closed early
-// has left bytes on the connection; it does not know ours, and would take the
-// rest of a body that is too large for the next request. (So it is with
-// whatever replaces r.Body. middleware.Guard sees to it for its requests.)
+// If you call such a Func outside a guard, call it with a shallow copy of the request, such as
+// the result of r.WithContext, and pass that copy to the handler. net/http checks the type of
+// the original request's Body to detect unread bytes on the connection. If that Body is
+// replaced, net/http can parse the rest of an oversized body as the next request. A guard makes
+// the copy itself.
 //
-// If outer middleware has read the body, these functions use the parsed form or
-// gin's cached body. Without either, the value is missing.
+// If outer middleware has read the body, these functions use the parsed form or gin's cached
+// body. Without either, the value is missing.
 package keyfuncs

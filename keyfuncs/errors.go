@@ -6,25 +6,23 @@ import (
 	"strings"
 )
 
-// What is wrong with a request that no key can be derived from. Match with
-// [errors.Is].
+// Errors for a request from which no key can be derived. Match them with [errors.Is].
 var (
-	// ErrMissing: the request does not have the value, or it is empty.
+	// ErrMissing means that the value is absent or empty.
 	ErrMissing = errors.New("keyfuncs: missing")
-	// ErrMalformed: the value is there, and is broken, ambiguous or of a kind
-	// that makes no key.
+	// ErrMalformed means that the value is invalid, is ambiguous, or has an unsupported type.
 	ErrMalformed = errors.New("keyfuncs: malformed")
 )
 
-// An Error says where in the request a value was looked for. It never holds
+// An Error names the part of the request whose value is missing or malformed. It never contains
 // the value, so its text is safe to show to the client:
 //
 //	keyfuncs: header "X-User-ID": missing
 type Error struct {
 	Source string // such as "header" or "path value"
-	Name   string // as it was given to the Func; "" where the source has only one value
-	Err    error  // ErrMissing or ErrMalformed, which the Error matches
-	Detail string // what to do about it, or what exactly is wrong; may be ""
+	Name   string // the name passed to the key function; "" if the source has only one value
+	Err    error  // ErrMissing or ErrMalformed
+	Detail string // an optional explanation or remedy
 }
 
 func (e *Error) Error() string {
@@ -51,9 +49,9 @@ func malformed(source, name, detail string) error {
 	return &Error{Source: source, Name: name, Err: ErrMalformed, Detail: detail}
 }
 
-// one returns the value of a source that can be given several times. Readers
-// differ in which one they take (the first, the last, all joined), so values
-// that differ are refused: a client could lock one and have another worked on.
+// one returns the single value of a source that can be repeated. It rejects different values,
+// because parsers disagree on whether to use the first, the last or all of them. A client could
+// otherwise lock one value while the handler uses another.
 func one(source, name string, values []string) (string, error) {
 	if len(values) == 0 {
 		return "", missing(source, name)

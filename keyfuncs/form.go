@@ -77,7 +77,7 @@ const (
 	errTooManyParts      = reqbody.FormatError("the form has too many parts: the limit is 1000")
 )
 
-// formKind returns the type of the form that r carries, "" if it carries none.
+// formKind returns the media type of the form in r, or "" if r has no form.
 func formKind(r *http.Request) (kind, boundary string, err error) {
 	switch r.Method {
 	case http.MethodPost, http.MethodPut, http.MethodPatch:

@@ -10,15 +10,14 @@ import (
 	"github.com/reqlock/reqlock/internal/constkey"
 )
 
-// A Func derives a key, or a part of one, from a request. Package middleware
-// runs it once per request. It is safe for concurrent use, keeps nothing of
-// the request, and leaves it as it was; [JSON] and [FormValue] replace r.Body
-// by one that reads the same.
+// A Func derives a key, or a part of a key, from a request. A guard calls it once per request.
+// It must be safe for concurrent use, and must not retain or modify the request. [JSON] and
+// [FormValue] replace r.Body, but the new body has the same content.
 //
-// Errors: one that matches [ErrMissing] or [ErrMalformed] is the client's
-// fault, and its text is shown to the client. A [*http.MaxBytesError] in the
-// chain says that the body is too large. Any other error is the server's
-// fault, and is not shown. "" without an error is as good as missing.
+// An error that matches [ErrMissing] or [ErrMalformed] is a client error, and the client sees
+// its text. An error that wraps a [*http.MaxBytesError] means that the body is too large. Any
+// other error is a server error, and the client does not see its text. An empty key without an
+// error counts as missing.
 type Func func(r *http.Request) (string, error)
 
 // Const returns a Func with the same value for every request. Use it as a namespace inside
@@ -31,10 +30,10 @@ func Const(value string) Func {
 	return constkey.New(value)
 }
 
-// Hash returns a Func with the SHA-256 of f's value, as 64 hexadecimal digits
-// (what sha256sum prints, so an operator who has the value can find its lock).
-// Keys are shown in Redis and in logs: hash what is a secret. A secret short
-// enough to be guessed is not hidden by it. Hash panics where f is nil.
+// Hash returns a Func that replaces f's value with its SHA-256 digest, as 64 hexadecimal
+// digits. Use it for secrets, because keys appear in the Locker's store and in logs. An
+// operator who has the value can find its lock with sha256sum. The digest does not hide a
+// secret that is short enough to guess. Hash panics if f is nil.
 func Hash(f Func) Func {
 	mustHave("Hash", f)
 	return func(r *http.Request) (string, error) {
@@ -42,7 +41,7 @@ func Hash(f Func) Func {
 		if err != nil {
 			return "", err
 		}
-		// The hash of nothing would be a key that all without a value share.
+		// All requests without a value would share the digest of "".
 		if value == "" {
 			return "", missing("value to hash", "")
 		}
@@ -51,7 +50,7 @@ func Hash(f Func) Func {
 	}
 }
 
-// mustHave panics where a caller was given no Func to call, or a nil one.
+// mustHave panics if fs is empty or contains nil.
 func mustHave(caller string, fs ...Func) {
 	if len(fs) == 0 {
 		panic("keyfuncs: " + caller + ": needs at least one Func")
@@ -61,7 +60,7 @@ func mustHave(caller string, fs ...Func) {
 	}
 }
 
-// mustName panics where a name is empty: no request could ever have a value.
+// mustName panics if name is empty, because no request could have a value for it.
 func mustName(caller, name string) {
 	if name == "" {
 		panic("keyfuncs: " + caller + ": the name is empty")

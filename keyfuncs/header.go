@@ -7,16 +7,15 @@ import (
 	"strings"
 )
 
-// Header returns a Func with the value of a header, its name in any case.
-// Several lines with different values are ErrMalformed.
+// Header returns a Func that reads a request header. The name is case-insensitive. Several
+// lines with different values are ErrMalformed. Header panics if the name is empty.
 //
-// A client can send any header: use one that a gateway in front of the service
-// sets and strips from what clients send.
+// A client can send any header. To identify a user, use a header that your gateway sets and
+// removes from incoming requests.
 //
-// Header("Host") is [Host], since net/http keeps that one elsewhere. The values
-// of Authorization, Proxy-Authorization and Cookie are hashed (see [Hash]),
-// since they are secrets; wrap a header of your own that holds one in Hash.
-// Header panics where the name is empty.
+// The values of Authorization, Proxy-Authorization and Cookie are hashed, because they are
+// secrets. If another header contains a secret, wrap the Func in [Hash]. Header("Host") returns
+// [Host], because net/http does not keep that header in r.Header.
 func Header(name string) Func {
 	mustName("Header", name)
 	canonical := http.CanonicalHeaderKey(name)
@@ -32,10 +31,9 @@ func Header(name string) Func {
 	return f
 }
 
-// Host is the host name that the request was sent to: in lower case, without
-// the port and without a final dot, because a client may write one host in all
-// these ways. It tells tenants apart; a service must know its hosts, as a
-// client can send any.
+// Host returns the request's host name in lower case, without the port and without a trailing
+// dot, so that all spellings of one host give the same key. Use it to separate tenants. The
+// service must reject unknown hosts, because a client can send any name.
 func Host(r *http.Request) (string, error) {
 	u := url.URL{Host: r.Host}
 	host := strings.ToLower(strings.TrimSuffix(u.Hostname(), "."))
@@ -45,13 +43,12 @@ func Host(r *http.Request) (string, error) {
 	return host, nil
 }
 
-// Bearer is the token of the header "Authorization: Bearer …", hashed (see
-// [Hash]). The scheme may be in any case. A request without the header, with
-// an empty token or with another scheme is ErrMissing; different Authorization
-// lines, or a token with a space in it, are ErrMalformed.
+// Bearer returns the [Hash] of the token in "Authorization: Bearer …". The scheme is
+// case-insensitive. An absent header, an empty token and another scheme are ErrMissing. Several
+// different Authorization lines, and a token that contains a space, are ErrMalformed.
 //
-// It only reads the token, so authenticate first: an unchecked token is a key
-// that the client chooses freely.
+// Bearer does not verify the token. Authenticate the request first, or the client can choose
+// its key freely.
 func Bearer(r *http.Request) (string, error) { return hashedBearer(r) }
 
 var hashedBearer = Hash(func(r *http.Request) (string, error) {
@@ -76,10 +73,9 @@ var hashedBearer = Hash(func(r *http.Request) (string, error) {
 	return token, nil
 })
 
-// Cookie returns a Func with the value of a cookie, hashed (see [Hash]), since
-// cookies tend to be secrets. Several cookies of the name with different
-// values, as a sibling domain can set them, are ErrMalformed. Cookie panics
-// where the name is empty.
+// Cookie returns a Func that reads a cookie. The value is hashed with [Hash], because cookies
+// are often secrets. Several cookies with this name and different values are ErrMalformed; a
+// sibling domain can set such a cookie. Cookie panics if the name is empty.
 func Cookie(name string) Func {
 	mustName("Cookie", name)
 	return Hash(func(r *http.Request) (string, error) {

@@ -8,19 +8,18 @@ import (
 	"strings"
 )
 
-// Join returns a Func whose key is the parts' values with colons between:
-// "u1:s1". Colons and percent signs inside of a value are written %3A and %25,
-// and no value is empty, so different lists of values never give the same key,
-// whatever the values hold: user "a:b" with session "c" is "a%3Ab:c". A Join in
-// a Join is one value, and escaped as such.
+// Join returns a Func that joins the values of parts with colons, as in "u1:s1". It escapes
+// colons and percent signs in a value as %3A and %25, so different lists of values never give
+// the same key. For example, user "a:b" and session "c" give "a%3Ab:c". A nested Join is
+// escaped as one value.
 //
-// The first part that fails decides the error; a part that is "" is missing.
-// Join panics where it is given no part or a nil one.
+// The Func returns the error of the first part that fails. An empty part is ErrMissing. Join
+// panics if there are no parts, or if a part is nil.
 func Join(parts ...Func) Func {
 	mustHave("Join", parts...)
 	parts = slices.Clone(parts)
 	return func(r *http.Request) (string, error) {
-		key := make([]byte, 0, 128) // does not escape: usual keys cost one allocation, the string
+		key := make([]byte, 0, 128) // stays on the stack, so a short key allocates only its string
 		for i, part := range parts {
 			value, err := part(r)
 			if err != nil {
@@ -38,9 +37,8 @@ func Join(parts ...Func) Func {
 	}
 }
 
-// appendEscaped appends s so that it holds no colon. The key can be taken
-// apart again, which is why no two lists share one: split at the colons, then
-// undo the escapes.
+// appendEscaped appends s with its colons and percent signs escaped. The encoding is
+// reversible, so two lists of values never share a key.
 func appendEscaped(key []byte, s string) []byte {
 	for {
 		i := strings.IndexAny(s, ":%")
@@ -57,20 +55,20 @@ func appendEscaped(key []byte, s string) []byte {
 	}
 }
 
-// FirstOf returns a Func with the first value there is. Only ErrMissing, or ""
-// without an error, makes it go on to the next Func: a malformed value is not
-// passed over, since a client could otherwise choose which source counts. Where
-// all are missing the error matches ErrMissing and names every source.
+// FirstOf returns a Func that tries fs in order and returns the first value. It tries the next
+// Func only after ErrMissing or an empty value. It does not skip a malformed value, because a
+// client could then choose the source. If all values are missing, the error matches ErrMissing
+// and names every source.
 //
-// The key does not say which source it came from. Where the sources mean
-// different things, tell them apart, or one user can take on another's key:
+// The key does not include its source. If the sources have different meanings, give each a
+// namespace. Otherwise one user could get another user's key:
 //
 //	keyfuncs.FirstOf(
 //		keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Header("X-User-ID")),
 //		keyfuncs.Join(keyfuncs.Const("token"), keyfuncs.Bearer),
 //	)
 //
-// FirstOf panics where it is given no Func or a nil one.
+// FirstOf panics if fs is empty or contains nil.
 func FirstOf(fs ...Func) Func {
 	mustHave("FirstOf", fs...)
 	fs = slices.Clone(fs)
@@ -93,7 +91,7 @@ func FirstOf(fs ...Func) Func {
 	}
 }
 
-// noneOf are the errors of all the Funcs of a FirstOf, each one ErrMissing.
+// noneOf holds one ErrMissing error for each Func of a FirstOf.
 type noneOf []error
 
 func (e noneOf) Unwrap() []error { return e }

@@ -24,10 +24,11 @@ import (
 // JSON ignores a byte order mark and decompresses a gzip body. The handler
 // receives the original bytes. Other encodings are ErrMalformed.
 //
-// No body, an absent key, null and "" are ErrMissing. ErrMalformed are: invalid
-// JSON, invalid UTF-8 included; an object or array at the end of the path, or
-// another value before its end; and a key on the path that its object holds
-// twice, or in another case. For the size limit, see [MaxBody].
+// An empty body, an absent key, null and "" are ErrMissing. For the size limit, see [MaxBody].
+// These cases are ErrMalformed:
+//   - The body is not valid JSON or not valid UTF-8.
+//   - The path ends at an object or array, or continues after another type of value.
+//   - An object contains a key of the path twice, or in different letter case.
 //
 // [gjson path]: https://github.com/tidwall/gjson/blob/master/SYNTAX.md
 func JSON(path string) Func {
@@ -63,7 +64,7 @@ func JSON(path string) Func {
 // member returns the child of value with a key or index, or the zero Result.
 func member(value gjson.Result, segment string) (found gjson.Result, problem string) {
 	switch {
-	case value.Type == gjson.Null: // null or, from an earlier step, nothing
+	case value.Type == gjson.Null: // null, or absent since an earlier segment
 		return gjson.Result{}, ""
 	case value.IsObject():
 		return memberOf(value, segment)
@@ -107,7 +108,7 @@ func memberOf(object gjson.Result, name string) (found gjson.Result, problem str
 	return found, problem
 }
 
-// scalar returns the key that a value makes, "" for null or no value.
+// scalar converts value to a key. It returns "" if value is null or absent.
 func scalar(value gjson.Result) (text, problem string) {
 	switch value.Type {
 	case gjson.Null:

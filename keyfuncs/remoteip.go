@@ -9,33 +9,30 @@ import (
 	"strings"
 )
 
-// RemoteIP returns a Func with the address of the client: an IPv4 address
-// ("203.0.113.7"), or the /64 network of an IPv6 address ("2001:db8:1:2::/64"),
-// since one client owns at least a whole /64 and can change addresses at will.
+// RemoteIP returns a Func that reads the client's address. The key is an IPv4 address
+// ("203.0.113.7") or the /64 network of an IPv6 address ("2001:db8:1:2::/64"), because an IPv6
+// client can use any address in its /64.
 //
-// An address is a poor key for users: everybody behind one NAT, office or
-// mobile carrier shares it and would wait for each other, and one user has
-// several. It is for what has no user, such as an anonymous sign-up.
+// Use RemoteIP only for requests without a user, such as a sign-up. All users behind one NAT
+// share an address and would wait for each other, and one user can have several addresses.
 //
-// Whom to believe:
+// The trusted prefixes are the addresses of your own proxies:
 //
-//   - Without trusted prefixes only r.RemoteAddr counts, whoever opened the
-//     connection. X-Forwarded-For is not looked at. Behind a proxy that is the
-//     proxy, for all clients.
-//   - With them, X-Forwarded-For is believed only where r.RemoteAddr is within
-//     one of them. It is read from the right, where the nearest proxy has
-//     written; the first address that is not trusted is the client. What is
-//     left of it was sent by the client and is not looked at. Where all are
-//     trusted, the leftmost is the client.
-//   - Trust the addresses of your own proxies only, and each must append the
-//     address it was reached from. A prefix of length 0 would let every client
-//     choose its address: RemoteIP panics, as it does for an invalid prefix.
+//   - Without prefixes, the Func uses only r.RemoteAddr. Behind a proxy, all clients then have
+//     the proxy's address.
+//   - If r.RemoteAddr is trusted, the Func reads X-Forwarded-For from right to left. The first
+//     untrusted address is the client. The Func ignores the entries to the left of that
+//     address, because the client can forge them. If all entries are trusted, the leftmost is
+//     the client.
+//   - Each trusted proxy must append the address of its peer to X-Forwarded-For.
 //
-// Several X-Forwarded-For lines count as one, joined in order. Entries may
-// carry a port; IPv4 addresses in IPv6 form are taken as IPv4, zones are
-// dropped. An entry that is no address, reached before an untrusted one, is
-// ErrMalformed. A connection without an address (a Unix socket) is ErrMissing.
-// Other headers (Forwarded, X-Real-IP) are not read.
+// Several X-Forwarded-For lines are joined in order. The Func drops ports and zones, and treats
+// IPv4-mapped IPv6 addresses as IPv4. If it reaches an entry that is not an address, it returns
+// ErrMalformed. A connection without an IP address, such as a Unix socket, is ErrMissing. The
+// Func does not read Forwarded or X-Real-IP.
+//
+// RemoteIP panics if a prefix is invalid. It also panics if a prefix has length 0, because
+// every client could then choose its address.
 func RemoteIP(trusted ...netip.Prefix) Func {
 	proxies := make(prefixes, len(trusted))
 	for i, p := range trusted {
@@ -63,9 +60,8 @@ func RemoteIP(trusted ...netip.Prefix) Func {
 	}
 }
 
-// parseIP reads an address with or without a port, in one form for each client:
-// an attacker could otherwise write a trusted address so that it looks like
-// another one, or one address in many ways.
+// parseIP parses an address with an optional port, and normalizes it. Otherwise different
+// spellings of one address could give different keys, or miss a trusted prefix.
 func parseIP(s string) (netip.Addr, bool) {
 	bare := s
 	if strings.HasPrefix(s, "[") && strings.HasSuffix(s, "]") {
@@ -82,8 +78,7 @@ func parseIP(s string) (netip.Addr, bool) {
 	return addr.Unmap().WithZone(""), true
 }
 
-// fromRight yields the entries of comma-separated lines, the last one first,
-// without empty ones and surrounding spaces.
+// fromRight yields the trimmed, non-empty entries of comma-separated lines in reverse order.
 func fromRight(lines []string) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		for _, line := range slices.Backward(lines) {
@@ -105,7 +100,8 @@ func (ps prefixes) contain(addr netip.Addr) bool {
 	return slices.ContainsFunc(ps, func(p netip.Prefix) bool { return p.Contains(addr) })
 }
 
-// mustTrust returns p in the form that addresses are compared in.
+// mustTrust normalizes p to match the results of parseIP. It panics if p is invalid or contains
+// every address.
 func mustTrust(p netip.Prefix) netip.Prefix {
 	if !p.IsValid() {
 		panic("keyfuncs: RemoteIP: a trusted prefix is invalid")

@@ -8,7 +8,7 @@ import (
 	"github.com/reqlock/reqlock/internal/ginctx"
 )
 
-// Method is the request's method, as sent.
+// Method returns the request's method without changing its case.
 func Method(r *http.Request) (string, error) {
 	if r.Method == "" {
 		return "", missing("method", "")
@@ -16,9 +16,8 @@ func Method(r *http.Request) (string, error) {
 	return r.Method, nil
 }
 
-// Path is the request's path, decoded ("/a b" for "/a%20b"), as the handler
-// sees it at this place: without what an http.StripPrefix outside of it has
-// taken away. "/x" and "/x/" are different.
+// Path returns the request's decoded path, such as "/a b" for "/a%20b". It does not include a
+// prefix that an outer [http.StripPrefix] has removed. "/x" and "/x/" are different keys.
 func Path(r *http.Request) (string, error) {
 	if r.URL == nil || r.URL.Path == "" {
 		return "", missing("path", "")
@@ -31,10 +30,9 @@ const (
 	noWildcard  = "wrap the matched handler: the pattern of this one has no such wildcard, or it is empty"
 )
 
-// Pattern is the ServeMux pattern that matched, "POST /orders/{id}": the same
-// for all who use the route, so it is a part of a key and never a key of its
-// own. It is known only after the ServeMux has matched: wrap the handler that
-// is registered with the mux, not the mux.
+// Pattern returns the route's pattern, such as "POST /orders/{id}". Use it only as a part of a
+// key, because all users of the route share it. The pattern is set when the router matches the
+// request, so the guard must wrap the route's handler and not the router.
 func Pattern(r *http.Request) (string, error) {
 	if r.Pattern == "" {
 		return "", &Error{Source: "pattern", Err: ErrMissing, Detail: wrapMatched}
@@ -42,10 +40,9 @@ func Pattern(r *http.Request) (string, error) {
 	return r.Pattern, nil
 }
 
-// PathValue returns a Func with the value of a wildcard in the ServeMux pattern
-// that matched: PathValue("session") for "/sessions/{session}". It is known
-// only after the ServeMux has matched: wrap the handler that is registered with
-// the mux, not the mux.
+// PathValue returns a Func that reads a wildcard of the route, such as PathValue("session") for
+// "/sessions/{session}". The value is set when the router matches the request, so the guard
+// must wrap the route's handler and not the router:
 //
 //	mux.Handle("POST /sessions/{session}/messages", guard(chat)) // and not guard(mux)
 //
@@ -80,9 +77,8 @@ func unescapePathValue(r *http.Request, value string) string {
 	return value
 }
 
-// Query returns a Func with the value of a parameter in the URL's query. One
-// given several times with different values, and a query that cannot be
-// decoded, are ErrMalformed. Query panics where the name is empty.
+// Query returns a Func that reads a query parameter. A parameter with several different values,
+// and a query that cannot be decoded, are ErrMalformed. Query panics if the name is empty.
 func Query(name string) Func {
 	mustName("Query", name)
 	const source = "query parameter"
@@ -90,7 +86,7 @@ func Query(name string) Func {
 		if r.URL == nil || r.URL.RawQuery == "" {
 			return "", missing(source, name)
 		}
-		// net/url leaves out what it cannot decode, other readers do not.
+		// URL.Query drops the pairs that it cannot decode, but other parsers keep them.
 		query, err := url.ParseQuery(r.URL.RawQuery)
 		if err != nil {
 			return "", malformed(source, name, "the query cannot be decoded")

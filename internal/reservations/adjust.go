@@ -12,7 +12,7 @@ type ScopedStore interface {
 	// In returns the same store for the counters in ns.
 	In(ns Namespace) ScopedStore
 
-	// Adjust adds delta to what counts now under l, which must have a window. The count does not
+	// Adjust adds delta to the current usage of l, which must have a window. The count does not
 	// fall below the running reservations, because their settlement subtracts them.
 	Adjust(ctx context.Context, subject string, l Limit, delta int64) error
 }

@@ -1,5 +1,5 @@
-// Package reservations is what package quota keeps: what a subject has spent of its limits,
-// and what is reserved of them by requests that are being served.
+// Package reservations defines the store of package quota. A store counts what each subject has
+// spent, and what its running requests have reserved.
 package reservations
 
 import (
@@ -8,62 +8,64 @@ import (
 	"time"
 )
 
-// A Kind says what a limit is of.
+// A Kind is the unit that a limit counts.
 type Kind int
 
-// These are the kinds there are.
+// The kinds of limit.
 const (
-	Requests Kind = iota // in a window
-	Tokens               // in a window
-	Slots                // requests at a time; there is no window
+	Requests Kind = iota // requests per window
+	Tokens               // tokens per window
+	Slots                // concurrent requests, without a window
 )
 
-// A Limit is how much there is for a subject.
+// A Limit is the amount that one subject may spend.
 type Limit struct {
-	// Name is the same for as long as what was spent counts: letters, digits and ":-+/_". It
-	// says the kind and the window, and not N: that may change at any moment, and what was
-	// spent by then counts.
+	// Name identifies the limit's counter, and consists of letters, digits and ":-+/_". It
+	// encodes the kind and the window but not N, so the count survives a change of N.
 	Name string
 	Kind Kind
-	N    int64 // requests, tokens or slots; 0: none
+	N    int64 // allowed requests, tokens or slots; 0 allows none
 
-	// One of the two is the window, but for Slots. Length is of one that slides: what was
-	// spent in the Length before now counts. Time is cut into pieces of Length since 1970;
-	// what was spent in the piece before now's counts by the part of it that is not older
-	// than Length, as if it had been spent evenly, rounded to the nearest: Cloudflare's sliding
-	// window counter.
+	// Length is the length of a sliding window. Except for Slots, a Limit has either Length or
+	// Calendar.
+	//
+	// The count follows Cloudflare's sliding window counter. Time is divided into periods of
+	// Length, starting in 1970. The current period counts fully. The previous period is
+	// weighted by its overlap with the window, and rounded to the nearest integer.
 	Length time.Duration // whole milliseconds
 
-	// Calendar are the beginnings of four windows that follow one another: of the one before
-	// that of the caller's clock, of that, and of the two after it. What was spent in the
-	// window of the store's clock counts.
+	// Calendar holds the start times of four consecutive windows: by the caller's clock, the
+	// previous window, the current one and the next two. The store's clock selects the window
+	// that counts.
 	Calendar [4]time.Time
 }
 
-// A Reservation is of all limits of a subject, or of none. All of a subject have the same TTL:
-// one that lasts for much longer is taken for one from before the clock was set back.
+// A Reservation reserves from all of its limits or from none. All reservations of a subject
+// must have the same TTL, because a store treats a much later expiry as a sign that its clock
+// was set back.
 type Reservation struct {
-	ID     string // of this one, never used before; letters and digits
+	ID     string // unique; letters and digits
 	Limits []Limit
-	Tokens int64         // at most this many will be spent, as is believed
-	TTL    time.Duration // for how long it lasts if it is not renewed: see Store
+	Tokens int64         // the estimated maximum usage
+	TTL    time.Duration // the lifetime without a renewal; see Store
 }
 
-// A Standing is where a subject stands with a limit.
+// A Standing is a subject's usage of one limit.
 type Standing struct {
-	Spent int64         // of N, what is reserved included
-	Reset time.Duration // until all of it is there again, if no more is spent; 0 for Slots
+	Spent int64         // the amount used, including reservations
+	Reset time.Duration // time until Spent is 0 if nothing more is spent; 0 for Slots
 }
 
-// A Reply is the reply to a Reservation.
+// A Reply is the result of a Reservation.
 type Reply struct {
-	Standings []Standing // one for each limit, in their order: after the reservation, if it is made
+	Standings []Standing // one per limit, in order; includes the reservation if it was made
 
-	// Denied is the place in Limits of what was in the way: of several, the one that will be
-	// for longest. -1: nothing was, and it is reserved.
+	// Denied is the index of the limit that denied the reservation, or -1 if the reservation
+	// was made. If several limits deny it, Denied selects the one with the longest Wait.
 	Denied int
-	// Wait is after how long it would not be, if no more is spent: more than 0. It is Never
-	// where N is too small, and Unknown of Slots, which are free when others end.
+	// Wait is the positive time until that limit allows the reservation, if nothing more is
+	// spent. It is Never if N is too small. It is Unknown for Slots, because a slot becomes
+	// free when another request ends.
 	Wait time.Duration
 	// Held reports that only running reservations cause the denial, so the request may fit when
 	// they end. It can be wrongly true for a sliding window. If many reservations are running, a
@@ -71,56 +73,55 @@ type Reply struct {
 	Held bool
 }
 
-// What Wait may be.
+// The special values of Reply.Wait.
 const (
 	Unknown time.Duration = 0
 	Never   time.Duration = -1
 )
 
-// ErrLapsed says that there is no such reservation: it has ended, or has lapsed long ago.
+// ErrLapsed means that the reservation has ended, or that it lapsed more than [Late] ago.
 var ErrLapsed = errors.New("reservations: there is no such reservation")
 
-// ErrRefused says that the store is there, and has refused what it was asked.
+// ErrRefused means that the store is reachable but has rejected the command.
 var ErrRefused = errors.New("reservations: refused")
 
-// Late is for how long a reservation that has lapsed is known.
+// Late is how long a store keeps a reservation after it has lapsed.
 const Late = 10 * time.Minute
 
-// A Store has what subjects have spent. All methods may be called concurrently. They take two
-// seconds at most; one, where there is no crowd.
+// A Store keeps the counters and reservations of subjects. All methods are safe for concurrent
+// use. A call normally returns within one second, and within two seconds under overload. The
+// store uses its own clock, so all processes see the same windows.
 //
-// Time is the store's: the same for all processes. An error that is not ErrLapsed says that
-// the store can't be asked, or does not know what became of the question; it is then
-// [lock.ErrUnavailable], too, lock.ErrBusy where there is a crowd, or why ctx has ended.
+// Any error except ErrLapsed means that the call failed or that its outcome is unknown. Such an
+// error matches lock.ErrUnavailable, lock.ErrBusy under overload, or the cause of ctx.
 //
-// A reservation counts as spent: one request of each limit of Requests, its Tokens of each
-// limit of Tokens, and for as long as it is there a slot. It is there until it is settled,
-// or until its TTL has passed since it was made or renewed: then it has lapsed, and what it
-// counts as, the slot excepted, stays spent. For as long as Late it can still be settled,
-// cancelled, and renewed, which takes its slot again; after that whoever does is told
-// ErrLapsed.
+// A reservation counts as spent. It takes one request from each Requests limit, its Tokens from
+// each Tokens limit, and one slot. If it is not settled or renewed within its TTL, it lapses:
+// its slot becomes free, but its requests and tokens stay spent. For [Late] after that, it can
+// still be settled, cancelled or renewed, and a renewal takes the slot again. Later calls
+// return ErrLapsed.
 //
-// A clock that is set back does not keep subjects waiting for longer than a window (a
-// calendar's: until the end of it), nor slots for longer than a TTL; nothing is forgotten by
-// it, nor by one that is set forward by less than a window.
+// If the clock is set back, a subject waits for at most one sliding window, or until the end of
+// the calendar window. A slot stays taken for at most one TTL. No usage is lost when the clock
+// is set back, or set forward by less than a window.
 type Store interface {
-	// Reserve makes r if each of its limits allows it, and otherwise changes nothing. With
-	// the ID of a reservation that is there it does nothing either, and replies as if it had
-	// just been made.
+	// Reserve makes the reservation if all of its limits allow it, and otherwise changes
+	// nothing. If the ID already exists, Reserve changes nothing and replies as if it had just
+	// made the reservation.
 	Reserve(ctx context.Context, subject string, r Reservation) (Reply, error)
 
-	// Look replies what Reserve would, and reserves nothing.
+	// Look returns the reply that Reserve would return, without reserving.
 	Look(ctx context.Context, subject string, r Reservation) (Reply, error)
 
-	// Settle ends a reservation. Of each limit of Tokens it counts tokens, 0 or more, from
-	// then on in place of what was reserved, in the window in which that was: a sum that may
-	// be larger than the limit. One whose window is not counted any more changes nothing.
+	// Settle ends a reservation and replaces its reserved tokens with tokens, which must not be
+	// negative. The tokens count in the window of the reservation, and can take the count above
+	// the limit. If that window no longer counts, the count does not change.
 	Settle(ctx context.Context, subject, id string, tokens int64) error
 
-	// Cancel ends a reservation as if it had not been made. One that was given up, and comes
-	// soon after that, is not made.
+	// Cancel undoes a reservation. If a delayed Reserve with this ID arrives shortly after
+	// Cancel, that Reserve has no effect.
 	Cancel(ctx context.Context, subject, id string) error
 
-	// Renew has a reservation last for another TTL from now.
+	// Renew makes a reservation last until ttl from now.
 	Renew(ctx context.Context, subject, id string, ttl time.Duration) error
 }

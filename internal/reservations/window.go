@@ -2,19 +2,20 @@ package reservations
 
 import "math"
 
-// Times here are milliseconds since 1970.
+// All times in this file are milliseconds since 1970.
 
-// A window is where spending counts at some time, with its neighbours: where each begins.
-// 0: it is not known where.
+// A window holds the start times of the previous period, the current one and the next two. An
+// unknown start time is 0.
 type window struct{ before, start, next, afterNext int64 }
 
-// window returns l's at a time; of a calendar's the nearest of those that are known.
+// window returns the window of l that contains now. If now is outside the periods of
+// l.Calendar, window returns the nearest period.
 func (l Limit) window(now int64) window {
 	if length := l.Length.Milliseconds(); length > 0 {
 		start := now - now%length
 		return window{start - length, start, start + length, start + 2*length}
 	}
-	var b [6]int64 // with an unknown one before and after
+	var b [6]int64 // Calendar, with an unknown start time at each end
 	for i, t := range l.Calendar {
 		b[i+1] = t.UnixMilli()
 	}
@@ -25,7 +26,7 @@ func (l Limit) window(now int64) window {
 	return window{b[i-1], b[i], b[i+1], b[i+2]}
 }
 
-// end returns where the window ends that begins at start, which is this or the next one.
+// end returns the end of the period that begins at start, which must be w.start or w.next.
 func (w window) end(start int64) int64 {
 	if start == w.next {
 		return w.afterNext
@@ -33,13 +34,13 @@ func (w window) end(start int64) int64 {
 	return w.next
 }
 
-// A count is what was spent of a limit in the window that begins at start, and in the one
-// before that.
+// A count holds the usage of a limit in the period that begins at start, and in the previous
+// period.
 type count struct{ start, spent, startBefore, before int64 }
 
-// at returns the count as of w. A clock that is behind the one that counted last finds a
-// window ahead: it may be by a little, and goes on in that; or by more, since it was set
-// back, and takes all for spent in its own.
+// at returns the count for the window w. The count can be ahead of w if the clock was set back.
+// If it is one period ahead, counting continues in that period. If it is further ahead, its
+// usage moves to the periods of w.
 func (c count) at(w window) count {
 	switch {
 	case c.start == w.start, c.start == w.next && w.afterNext != 0:
@@ -53,11 +54,12 @@ func (c count) at(w window) count {
 	}
 }
 
-// maxCount is the most that is counted: a double has all integers up to it.
+// maxCount caps a count, because a float64 represents all integers only up to this value.
 const maxCount = 1 << 53
 
-// add counts n more, or less, in the window that begins at start, if that counts still. What
-// was counted in one ahead is in the present one: see at.
+// add adds n, which can be negative, to the period that begins at start. It does nothing if
+// that period no longer counts. A later start selects the current period, because [count.at]
+// has moved the usage there.
 func (c *count) add(start, n int64) {
 	switch {
 	case start >= c.start:
@@ -67,21 +69,20 @@ func (c *count) add(start, n int64) {
 	}
 }
 
-// faded returns what counts of what was spent in a piece of time, elapsed after its end. It is
-// rounded to the nearest, a half down, so that a small limit lets as many through in each
-// piece of time as it has, evenly. The script that does the same has the same rounding.
+// faded returns the part of a period's usage that still counts at elapsed after the period's
+// end. It rounds to the nearest integer, and a half down, so that a small limit admits its N
+// requests evenly over each period. The Redis script must round in the same way.
 func (l Limit) faded(spent, elapsed int64) int64 {
 	length := l.Length.Milliseconds()
 	return int64(math.Ceil(float64(spent)*float64(length-elapsed)/float64(length) - 0.5))
 }
 
-// fades returns how long after its end no more than room counts of what was spent in a piece of
-// time.
+// fades returns the time after a period's end at which at most room of its usage still counts.
 func (l Limit) fades(spent, room int64) (elapsed int64) {
 	return int64(math.Ceil(float64(l.Length.Milliseconds()) * (float64(spent-room) - 0.5) / float64(spent)))
 }
 
-// spent returns what counts of a count as of now.
+// spent returns the usage that counts against l at now.
 func (l Limit) spent(c count, now int64) int64 {
 	if l.Length == 0 {
 		return c.spent
@@ -89,8 +90,8 @@ func (l Limit) spent(c count, now int64) int64 {
 	return c.spent + l.faded(c.before, max(0, now-c.start))
 }
 
-// wait returns after how many ms there are need again, of which there are too few now, and
-// which are not more than N.
+// wait returns the milliseconds until need fits into l. need must not fit now, and must not
+// exceed l.N.
 func (l Limit) wait(c count, w window, now, need int64) int64 {
 	if l.Length == 0 {
 		return max(1, w.end(c.start)-now)
@@ -103,7 +104,7 @@ func (l Limit) wait(c count, w window, now, need int64) int64 {
 	return max(1, from+l.fades(fading, room)-now)
 }
 
-// reset returns after how many ms nothing counts any more.
+// reset returns the milliseconds until the usage is 0.
 func (l Limit) reset(c count, w window, now int64) int64 {
 	switch {
 	case l.spent(c, now) == 0:
@@ -117,7 +118,7 @@ func (l Limit) reset(c count, w window, now int64) int64 {
 	}
 }
 
-// forgotten returns when the count needs to be known no more.
+// forgotten returns the time after which c can be deleted.
 func (l Limit) forgotten(c count, w window) int64 {
 	if l.Length == 0 {
 		return w.end(c.start)

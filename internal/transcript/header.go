@@ -8,11 +8,11 @@ import (
 	"strings"
 )
 
-// Changes are what a handler has made of the header that it found: what others have put
-// there, such as CORS headers and the id of the request, is each response's own.
+// Changes are a handler's modifications of the response header. They exclude the values from
+// outer middleware, such as CORS headers and request IDs, because each response has its own.
 type Changes struct {
-	set     http.Header // lines in the place of those that were there
-	added   http.Header // lines behind those that were there
+	set     http.Header // lines that replace the existing lines
+	added   http.Header // lines appended to the existing lines
 	deleted []string
 }
 
@@ -44,20 +44,21 @@ func with(h http.Header, name string, lines []string) http.Header {
 	return h
 }
 
-// wireChanges are Changes for other processes. JSON would not keep bytes that are no UTF-8.
+// wireChanges is the encoded form of Changes. It uses gob, because JSON would corrupt bytes
+// that are not valid UTF-8.
 type wireChanges struct {
 	Set, Added http.Header
 	Deleted    []string
 }
 
-// GobEncode is for package gob.
+// GobEncode implements [gob.GobEncoder].
 func (c Changes) GobEncode() ([]byte, error) {
 	var b bytes.Buffer
 	err := gob.NewEncoder(&b).Encode(wireChanges{c.set, c.added, c.deleted})
 	return b.Bytes(), err
 }
 
-// GobDecode is for package gob.
+// GobDecode implements [gob.GobDecoder].
 func (c *Changes) GobDecode(p []byte) error {
 	var w wireChanges
 	err := gob.NewDecoder(bytes.NewReader(p)).Decode(&w)
@@ -65,7 +66,7 @@ func (c *Changes) GobDecode(p []byte) error {
 	return err
 }
 
-// Without returns those of headers whose names are not left out.
+// Without returns a copy of c without the headers for which out returns true.
 func (c Changes) Without(out func(name string) bool) Changes {
 	without := func(h http.Header) (kept http.Header) {
 		for name, lines := range h {
@@ -79,20 +80,20 @@ func (c Changes) Without(out func(name string) bool) Changes {
 	return Changes{without(c.set), without(c.added), deleted}
 }
 
-// Parts returns the headers that are set, those to which lines are added, and the names of
-// those that are deleted. None of it may be changed.
+// Parts returns the replaced headers, the appended lines and the names of the deleted headers.
+// The caller must not modify them.
 func (c Changes) Parts() (set, added http.Header, deleted []string) { return c.set, c.added, c.deleted }
 
-// ChangesOf returns Changes that have these parts.
+// ChangesOf is the inverse of [Changes.Parts].
 func ChangesOf(set, added http.Header, deleted []string) Changes { return Changes{set, added, deleted} }
 
-// Values returns the lines that the handler has set or added: see [Values].
+// Values is like [Values] for the lines that the handler has set or appended.
 func (c Changes) Values(name string) []string {
 	return append(Values(c.set, name), Values(c.added, name)...)
 }
 
-// Values returns the lines of a header. name is in canonical form; a handler's need not
-// have been.
+// Values returns the lines of a header. name must be canonical. Unlike [http.Header.Values], it
+// also finds lines that a handler has stored under a non-canonical name.
 func Values(h http.Header, name string) (lines []string) {
 	for n := range h {
 		if http.CanonicalHeaderKey(n) == name {
@@ -102,17 +103,15 @@ func Values(h http.Header, name string) (lines []string) {
 	return lines
 }
 
-// ofConnection are the headers that say something of one connection only (RFC 9110,
-// section 7.6.1).
+// ofConnection is the set of hop-by-hop headers (RFC 9110, section 7.6.1).
 var ofConnection = map[string]bool{
 	"Connection": true, "Proxy-Connection": true, "Keep-Alive": true, "Te": true, "Transfer-Encoding": true, "Upgrade": true,
 }
 
-// OfConnection says whether a header says something of one connection only. name is in
-// canonical form.
+// OfConnection reports whether a header applies only to one connection. name must be canonical.
 func OfConnection(name string) bool { return ofConnection[name] }
 
-// Apply makes the same changes to the header of a response on another connection.
+// Apply applies c to the header of another response. It does not set hop-by-hop headers.
 func (c Changes) Apply(h http.Header) {
 	for name, lines := range c.set {
 		if !ofConnection[name] {
@@ -129,8 +128,8 @@ func (c Changes) Apply(h http.Header) {
 	}
 }
 
-// trailers returns those of a header whose response is complete: see
-// [http.ResponseWriter] for the two ways there are.
+// trailers returns the trailers in h after the handler has returned. A trailer is either
+// declared in the Trailer header, or has the prefix [http.TrailerPrefix].
 func trailers(declared []string, h http.Header) (t http.Header) {
 	for name := range h {
 		if strings.HasPrefix(name, http.TrailerPrefix) {

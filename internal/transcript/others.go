@@ -5,21 +5,21 @@ import (
 	"strings"
 )
 
-// Personal says that a response is for one client only: it sets a cookie, or varies with
-// what tells clients apart. header is all of it, what the handler has found included.
+// Personal reports whether a response is valid for only one client, because the handler set a
+// cookie, or Vary contains * or User-Agent. header includes the values from outer middleware.
 func Personal(c Changes, header http.Header) bool {
 	vary := Values(header, "Vary")
 	return len(c.Values("Set-Cookie")) > 0 || has(vary, "*") || has(vary, "User-Agent")
 }
 
-// Private says that it says so itself.
+// Private reports whether Cache-Control contains private or no-store.
 func Private(header http.Header) bool {
 	cache := Values(header, "Cache-Control")
 	return has(cache, "private") || has(cache, "no-store")
 }
 
-// has says whether lines of a header have an element, whatever its case and its
-// arguments.
+// has reports whether comma-separated header lines contain element. It ignores case, and any
+// argument after "=".
 func has(lines []string, element string) bool {
 	for _, line := range lines {
 		for e := range strings.SplitSeq(line, ",") {

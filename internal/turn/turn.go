@@ -1,7 +1,6 @@
-// Package turn gives the callers of one process their turns on a key, one at
-// a time and in order of arrival. It is what memlock consists of, and what
-// stands before the backend in redislock: whoever has the turn is the only one
-// of its process that asks for the key.
+// Package turn queues the callers of one process by key, in order of arrival. The first caller
+// in a key's queue is its head. In memlock, the head holds the lock. In the other Lockers, the
+// head is the only caller of its process that requests the key from the backend.
 package turn
 
 import (
@@ -16,39 +15,40 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// A Queue holds the lines of callers before keys of type K. T describes a caller
-// to the others. The zero value is ready; all methods may be called concurrently.
+// A Queue holds one queue of callers for each key of type K. T is a value that describes a
+// caller to the other callers. The zero value is ready to use. All methods are safe for
+// concurrent use.
 type Queue[K comparable, T any] struct {
-	// Quit, which may be nil, returns a channel that ends the wait of a caller when it
-	// is closed; a nil channel never does. It is set before the first call.
+	// Quit optionally returns a channel for a caller. When the channel is closed, the caller's
+	// wait ends with ErrQuit. The channel can be nil. Set Quit before using the Queue.
 	Quit func(T) <-chan struct{}
 
 	mu    sync.Mutex
-	heads map[K]*Turn[K, T] // only of keys that somebody has the turn on
+	heads map[K]*Turn[K, T] // no entry for a key without callers
 }
 
-// A Turn is the right to be the one caller that deals with a key.
+// A Turn is one caller's entry in a Queue.
 type Turn[K comparable, T any] struct {
 	queue *Queue[K, T]
 	key   K
 	value T
-	ready chan error    // nil: it is your turn; only where it had to wait
-	place *list.Element // nil once it does not wait any more
+	ready chan error    // receives nil when the caller becomes the head; nil if it never waited
+	place *list.Element // the element in the head's waiting list; nil unless the caller is waiting
 
-	// waiting has those behind, as *Turn[K, T], the oldest first. Only who has the
-	// turn has it, and nil is none.
+	// waiting lists the waiting callers as *Turn[K, T], oldest first. Only the head has this
+	// list, and it can be nil if no caller is waiting.
 	waiting *list.List
 }
 
-// ErrQuit is for a caller whose wait [Queue.Quit] has ended.
+// ErrQuit means that the channel from [Queue.Quit] ended the wait.
 var ErrQuit = errors.New("turn: quit")
 
-// Enter waits for the turn on key, at most wait. A wait of 0 is one try.
-//
-// It returns the cause of ctx where that is done, also where the turn came at
-// the same moment; a [lock.BusyError] where wait ran out, or at once where
-// maxWaiting others wait already; [ErrQuit]; and what [Turn.Fail] was called with,
-// where that happened to the turn ahead.
+// Enter waits until the caller is the head of key's queue, for at most wait. If wait is 0,
+// Enter tries once. The errors are:
+//   - The cause of ctx if ctx is done, even if the caller became the head concurrently.
+//   - A [lock.BusyError] if wait has elapsed, or if maxWaiting callers are already waiting.
+//   - [ErrQuit].
+//   - The error that the head passed to [Turn.Fail].
 func (q *Queue[K, T]) Enter(ctx context.Context, key K, value T, wait time.Duration, maxWaiting int) (*Turn[K, T], error) {
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
@@ -63,8 +63,8 @@ func (q *Queue[K, T]) Enter(ctx context.Context, key K, value T, wait time.Durat
 	return t, nil
 }
 
-// Wait is the second half of Enter: it waits, at most wait, for the turn of a caller
-// that has joined, and returns an error as Enter does. It is called once after Join.
+// Wait is the second half of [Queue.Enter], and returns the same errors. Call it exactly once
+// after a successful Join.
 func (t *Turn[K, T]) Wait(ctx context.Context, wait time.Duration) (err error) {
 	if t.ready == nil {
 		return nil
@@ -88,7 +88,7 @@ func (t *Turn[K, T]) Wait(ctx context.Context, wait time.Duration) (err error) {
 		_, err = t.leave()
 	}
 	if ctx.Err() != nil {
-		if err == nil { // the turn came all the same
+		if err == nil { // The caller became the head concurrently.
 			t.Pass()
 		}
 		return context.Cause(ctx)
@@ -96,13 +96,13 @@ func (t *Turn[K, T]) Wait(ctx context.Context, wait time.Duration) (err error) {
 	return err
 }
 
-// Join is the first half of Enter: it takes the turn, or a place in the line, or
-// neither, and does not wait. Who has joined calls Wait.
+// Join is the first half of [Queue.Enter]. It adds the caller to key's queue without blocking.
+// After a successful Join, the caller must call [Turn.Wait].
 //
-// refuse, unless it is nil, is called with what each of those ahead gave: first who
-// has the turn, then who waits, the oldest first. An error of it is returned at once,
-// and comes before all others. It is called with the mutex held, so that nobody joins
-// in between, and must not call the Queue.
+// If refuse is not nil, Join calls it with the value of each caller in the queue, starting with
+// the head. If refuse returns an error, Join returns that error before it checks wait and
+// maxWaiting. refuse runs with the mutex held, so that no other caller can join during the
+// check. It must not call the Queue.
 func (q *Queue[K, T]) Join(key K, value T, wait time.Duration, maxWaiting int, refuse func(ahead T) error) (*Turn[K, T], error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -134,7 +134,7 @@ func (q *Queue[K, T]) Join(key K, value T, wait time.Duration, maxWaiting int, r
 	return t, nil
 }
 
-// behind counts those who wait behind t, which has the turn. The mutex is held.
+// behind returns the number of callers that wait behind the head t. The mutex must be held.
 func (t *Turn[K, T]) behind() int {
 	if t.waiting == nil {
 		return 0
@@ -142,8 +142,8 @@ func (t *Turn[K, T]) behind() int {
 	return t.waiting.Len()
 }
 
-// each calls f with what t, which has the turn, and those behind gave, until an error.
-// The mutex is held.
+// each calls f with the values of the head t and of the waiting callers, until f returns an
+// error. The mutex must be held.
 func (t *Turn[K, T]) each(f func(T) error) error {
 	if err := f(t.value); err != nil || t.waiting == nil {
 		return err
@@ -156,8 +156,8 @@ func (t *Turn[K, T]) each(f func(T) error) error {
 	return nil
 }
 
-// AnyBehind says whether f is true of what somebody gave who waits behind t, which has
-// the turn. f is called with the mutex held, and must not call the Queue.
+// AnyBehind reports whether f returns true for a caller that waits behind the head t. f runs
+// with the mutex held, and must not call the Queue.
 func (t *Turn[K, T]) AnyBehind(f func(T) bool) bool {
 	t.queue.mu.Lock()
 	defer t.queue.mu.Unlock()
@@ -172,16 +172,16 @@ func (t *Turn[K, T]) AnyBehind(f func(T) bool) bool {
 	return false
 }
 
-// Waited says whether somebody had the turn before.
+// Waited reports whether another caller was the head when t joined.
 func (t *Turn[K, T]) Waited() bool { return t.ready != nil }
 
-// leave gives up the place in the line. Where that is too late, because the
-// turn came or failed at the same moment, it has not left, and returns what came.
+// leave removes t from the queue and returns a BusyError. If Pass or Fail has already ended the
+// wait, leave returns false and the result of that call.
 func (t *Turn[K, T]) leave() (left bool, err error) {
 	t.queue.mu.Lock()
 	defer t.queue.mu.Unlock()
 	if t.place == nil {
-		return false, <-t.ready // sent by grant, which holds the mutex as well
+		return false, <-t.ready // does not block, because grant sends with the mutex held
 	}
 	ahead := 1
 	for e := t.place.Prev(); e != nil; e = e.Prev() {
@@ -192,14 +192,14 @@ func (t *Turn[K, T]) leave() (left bool, err error) {
 	return true, &lock.BusyError{Err: lock.ErrBusy, Ahead: ahead}
 }
 
-// grant ends the wait of t with what ready is to say. The mutex is held.
+// grant ends the wait of t with the result err. The mutex must be held.
 func (t *Turn[K, T]) grant(err error) {
 	t.place = nil
-	t.ready <- err // buffered, and sent once: whoever has no place gets no grant
+	t.ready <- err // does not block, because ready is buffered and t is granted only once
 }
 
-// Pass gives the turn to who has waited longest. Calls after the first, or
-// after Fail, do nothing.
+// Pass removes the head t, and makes the oldest waiting caller the head. After an earlier Pass
+// or Fail, it does nothing.
 func (t *Turn[K, T]) Pass() {
 	t.queue.mu.Lock()
 	defer t.queue.mu.Unlock()
@@ -216,8 +216,8 @@ func (t *Turn[K, T]) Pass() {
 	next.grant(nil)
 }
 
-// Fail ends the turn and hands err to everyone who waits behind it: what one
-// caller has just found out, the others need not each find out in turn.
+// Fail removes the head t, and ends the wait of all other callers with err. They then do not
+// have to repeat the head's failed attempt one after another.
 func (t *Turn[K, T]) Fail(err error) {
 	t.queue.mu.Lock()
 	defer t.queue.mu.Unlock()
@@ -240,7 +240,7 @@ func (q *Queue[K, T]) Keys() []K {
 	return slices.Collect(maps.Keys(q.heads))
 }
 
-// Head returns what the caller whose turn it is gave to Enter.
+// Head returns the value of the head of key's queue.
 func (q *Queue[K, T]) Head(key K) (value T, ok bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -250,8 +250,7 @@ func (q *Queue[K, T]) Head(key K) (value T, ok bool) {
 	return value, false
 }
 
-// Next returns what the caller who gets the turn next, as things are, gave to
-// Enter.
+// Next returns the value of the oldest caller that is waiting for key.
 func (q *Queue[K, T]) Next(key K) (value T, ok bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -261,8 +260,7 @@ func (q *Queue[K, T]) Next(key K) (value T, ok bool) {
 	return value, false
 }
 
-// Ahead counts those whose turn comes before that of a caller who would enter
-// now.
+// Ahead returns the number of callers in key's queue, including the head.
 func (q *Queue[K, T]) Ahead(key K) int {
 	q.mu.Lock()
 	defer q.mu.Unlock()

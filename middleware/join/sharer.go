@@ -14,8 +14,9 @@ import (
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
-// A Sharer shares responses for [middleware.WithJoin]. All methods may be called
-// concurrently.
+// A Sharer shares responses for [middleware.WithJoin]. Create it with [For]. Its methods are
+// safe for concurrent use. They exist for the guard and the Locker, and applications do not
+// call them.
 type Sharer struct {
 	config
 	others runs.Link // link to other processes, or nil

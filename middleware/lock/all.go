@@ -8,14 +8,12 @@ import (
 	"time"
 )
 
-// AcquireAll acquires several keys for one piece of work: all of them or none. It
-// takes them in sorted order, whatever the order of keys, so that two calls do not
-// wait for each other; a key that is given twice is acquired once. o.Wait is for
-// all of them together.
+// AcquireAll acquires all keys or none. It acquires them in sorted order, so that two calls
+// cannot deadlock, and ignores duplicates. o.Wait limits the total wait.
 //
-// The leases come in that order. Each is acquired under the context of the one
-// before, so that of the last one ends when any of them does: it is the one to
-// work with. Release each of them.
+// The leases are returned in sorted order. Each lease's context is a child of the previous one,
+// so the last context is cancelled when any lease ends. Run the work with the last context, and
+// release every lease.
 //
 //	leases, err := lock.AcquireAll(ctx, locks, []string{from, to}, lock.Options{Wait: time.Second})
 //	if err != nil {
@@ -26,17 +24,17 @@ import (
 //	}
 //	return transfer(leases[len(leases)-1].Context(), from, to)
 //
-// o.Work and o.Interrupt count for each key by itself: a [SameError] is of whoever does
-// the same with that one key, so that Work has to name the keys where that matters, and
-// the holder of a key is asked to stop even if a later one is not to be had.
+// o.Work and o.Interrupt apply to each key separately. A [SameError] can come from a caller
+// that shares only one key, so include the keys in Work if that matters. The holder of one key
+// is interrupted even if a later key cannot be acquired.
 //
-// Errors are those of [Locker.Acquire], of the first key that was not to be had; the
-// cause of ctx can be why a lease that it had by then ended. It matches none of them
-// where there are no keys. A guard's fallback is not asked.
+// The error wraps the first error of [Locker.Acquire]. If an earlier lease ends during the
+// call, the error wraps the cause of that lease's context. If keys is empty, the error matches
+// none of this package's errors. AcquireAll does not use a guard's fallback.
 //
-// Who holds a key already, as a guarded handler does, and acquires the same one waits
-// for itself, and who acquires others that sort before it can wait for somebody who
-// does the reverse, until the wait is over.
+// Take care if the caller already holds a key, as a guarded handler does. If keys contains that
+// key, the call waits for its own caller. If another key sorts before the held key, two callers
+// can wait for each other. Both waits last until o.Wait has elapsed.
 func AcquireAll(ctx context.Context, l Locker, keys []string, o Options) ([]Lease, error) {
 	if len(keys) == 0 {
 		return nil, errors.New("lock: acquire all: no keys")
@@ -48,7 +46,7 @@ func AcquireAll(ctx context.Context, l Locker, keys []string, o Options) ([]Leas
 		lease, err := l.Acquire(ctx, key, o)
 		if err != nil {
 			for _, held := range slices.Backward(leases) {
-				_ = held.Release(ctx) // what it does not give back, its TTL frees
+				_ = held.Release(ctx) // If Release fails, the TTL frees the key.
 			}
 			return nil, fmt.Errorf("lock: acquire all: key %d of %d: %w", len(leases)+1, len(keys), err)
 		}

@@ -12,14 +12,20 @@
 //	defer lease.Release(ctx)
 //	return work(lease.Context(), lease.Fence())
 //
-// Packages redsynclock, redislock, pglock, zklock and memlock implement Locker;
-// [Lockers] compares them. Test your own implementation with package locktest.
+// Packages redsynclock, redislock, pglock, zklock and memlock implement Locker; [Lockers]
+// compares them. An application that only uses a guard needs little of this package: [From]
+// returns the handler's lease, and [LogTo] logs the events.
+//
+// [NewContext], [Inspector] and the methods of [Options] are for authors of a Locker. Test your
+// own implementation with package locktest.
 //
 // # Limits
 //
 // A lease expires, because its holder can crash. A paused process, a clock jump or a failover
 // that loses a write can therefore let two holders overlap. [Lease.Fence] increases with every
-// lease of a key, so a database can reject the older holder. See [Guarantees].
+// lease of a key, so a database that stores the fence can reject the older holder. A
+// transaction that calls replay.Save needs no fence column, because Save makes an equivalent
+// check for that request. See [Guarantees].
 //
 // [Lockers]: https://github.com/reqlock/reqlock/blob/main/docs/reference/lockers.md
 // [Guarantees]: https://github.com/reqlock/reqlock/blob/main/docs/reference/guarantees.md

@@ -23,7 +23,7 @@ func LogTo(log *slog.Logger) Observer {
 		}
 		level := levelOf(e)
 		if !l.Enabled(ctx, level) {
-			return // most events, on the path of every request
+			return // Avoid formatting, because every request reports Debug events.
 		}
 		write := func(msg string, args ...any) { l.Log(ctx, level, msg, shorten(args)...) }
 		switch e := e.(type) {

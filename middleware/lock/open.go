@@ -6,10 +6,9 @@ import (
 	"fmt"
 )
 
-// Open is a Locker that excludes nobody: it grants every key to everybody at once,
-// with the fence 0, and knows of no holder to interrupt and none that does the same:
-// Work, Except and Interrupt of [Options] mean nothing to it. As the fallback of a guard
-// it lets requests run without a lock while there is none to be had: it fails open.
+// Open is a Locker that grants every key to every caller immediately, with fence 0. Use it as a
+// guard's fallback to fail open: during an outage, requests then run without a lock. Open
+// ignores Work, Except and Interrupt in [Options], and its Interrupt method finds no holder.
 var Open Locker = openLocker{}
 
 type openLocker struct{}

@@ -8,30 +8,30 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// fences gives out fences that follow a clock: this process's own, or that of the
-// Locker that memlock stands in for, as far as it is known.
+// fences generates fences from a clock. It uses the process's clock, plus the estimated offset
+// of the primary Locker's clock if memlock is a fallback.
 type fences struct {
 	mu    sync.Mutex
-	last  uint64 // the greatest, of any key
-	alone uint64 // the greatest that is not another Locker's
-	ahead int64  // the other clock's lead on this one, in µs
-	known bool   // whether ahead has been seen
+	last  uint64 // the greatest fence so far, of any key
+	alone uint64 // the greatest fence that was not copied from the primary Locker
+	ahead int64  // the primary Locker's clock minus the local clock, in µs
+	known bool   // whether ahead has been measured
 }
 
-// A sample is what a lease tells of the clock that its fences follow. The zero value
-// tells nothing.
+// A sample is a lease of the primary Locker, with its fence and the clock offset that the fence
+// implies. The zero value means that there is no such lease.
 type sample struct {
 	of    lock.Lease
 	fence uint64
 	ahead int64
 }
 
-// maxFence is in the middle of what fences can be. One above it follows no
-// clock, and would leave no room for those to come.
+// maxFence is half of the range of fences. A greater fence cannot come from a clock, and would
+// leave too little room for later fences.
 const maxFence = 1 << 52
 
-// take looks for a lease of the same key in the context of an Acquire, before
-// that waits: then the fence is as old as a message is under way.
+// take returns a sample of the lease of key in ctx. Acquire calls take before it waits, so that
+// only the latency of the primary Locker's reply distorts the offset.
 func take(ctx context.Context, key string) sample {
 	l, ok := lock.From(ctx)
 	if !ok || l.Key() != key {
@@ -44,13 +44,12 @@ func take(ctx context.Context, key string) sample {
 	return sample{l, fence, int64(fence) - time.Now().UnixMicro()}
 }
 
-// next returns the fence of a lease that was just granted. Beside a lease of another
-// Locker, which a sample is of that is still held, it is that one's, unless a lease
-// without it has had a greater one meanwhile.
+// next returns the fence for a new lease. If the sampled lease is still held, next copies its
+// fence, unless next has already generated an equal or greater fence from the clock.
 //
-// Otherwise it is the greater of the last fence + 1 and the clock in microseconds,
-// which stays below 1<<53 until the year 2255, with a lead of at most maxFence
-// until 2112 or for as many years from then on.
+// Otherwise the fence is the greater of the last fence + 1 and the clock in microseconds. That
+// value stays below 1<<53 until the year 2255. With the greatest possible offset, it stays
+// below 1<<53 for 142 years after the sample.
 func (f *fences) next(s sample) uint64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -66,9 +65,9 @@ func (f *fences) next(s sample) uint64 {
 	return f.last
 }
 
-// note notes a lead. It is too low by the time that the fence was under way, never
-// too high, so the greatest counts. One that is lower by more than that can be has it
-// that a clock was set, or that another server is asked. The mutex is held.
+// note updates the clock offset. Latency makes a sample too low and never too high, so note
+// keeps the greatest sample. It also accepts a sample that is more than a second lower, because
+// a clock was then set back or the server has changed. The caller must hold f.mu.
 func (f *fences) note(ahead int64) {
 	if !f.known || ahead > f.ahead || ahead < f.ahead-time.Second.Microseconds() {
 		f.known, f.ahead = true, ahead

@@ -9,23 +9,23 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// An intent is what a call with Work or Interrupt shows to the others.
+// An intent holds the Work and Interrupt options of a call, for other calls to read.
 type intent struct {
 	work      string
-	run       string // names the call
+	run       string // the call's name, for SameError.Run
 	interrupt bool
 }
 
-// same says that both do the same.
+// same reports whether both calls have the same non-empty Work.
 func (i *intent) same(other *intent) bool {
 	return other != nil && i.work != "" && i.work == other.work
 }
 
-// enter waits for the turn of s on key.
+// enter waits until s is first in the queue of key.
 //
-// Whoever comes to wait with Interrupt asks the holder of that moment to stop. Those
-// ahead who get the turn later each look for themselves whether such a call still
-// waits behind: one that has left has left no trace.
+// A call with Interrupt interrupts only the current holder when it joins the queue. Each later
+// holder checks whether such a call is still waiting. A call that has left the queue therefore
+// interrupts no later holder.
 func (l *Locker) enter(ctx context.Context, key string, s *lease, o lock.Options) (t *turn.Turn[string, *lease], err error) {
 	if o.Work == "" && !o.Interrupt {
 		t, err = l.turns.Enter(ctx, key, s, o.Wait, o.MaxQueue)
@@ -63,8 +63,8 @@ func (l *Locker) enterWith(ctx context.Context, key string, s *lease, o lock.Opt
 	if err != nil {
 		return nil, err
 	}
-	// The mutex is not held: ending a context can run code of the caller's. Where the
-	// holder has released meanwhile, this does nothing.
+	// Cancel outside the queue's mutex, because cancellation can run the caller's code. If the
+	// holder has already released the key, cancel has no effect.
 	if holder != nil && holder.endedBy(s) {
 		holder.cancel(lock.ErrInterrupted)
 	}
@@ -74,7 +74,7 @@ func (l *Locker) enterWith(ctx context.Context, key string, s *lease, o lock.Opt
 	return t, nil
 }
 
-// endedBy says that s is to stop for other, which waits behind it.
+// endedBy reports whether the waiting call other interrupts s.
 func (s *lease) endedBy(other *lease) bool {
 	return other.intent != nil && other.intent.interrupt && !other.intent.same(s.intent)
 }

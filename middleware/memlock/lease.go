@@ -20,7 +20,7 @@ const (
 type lease struct {
 	ctx    context.Context
 	cancel context.CancelCauseFunc
-	intent *intent // nil: a call with neither Work nor Interrupt
+	intent *intent // nil if the call has neither Work nor Interrupt
 	state  atomic.Int32
 
 	// Set before the state becomes held.
@@ -36,7 +36,7 @@ func (s *lease) Context() context.Context { return s.ctx }
 
 func (s *lease) Release(context.Context) error {
 	if !s.state.CompareAndSwap(held, released) && s.state.Load() == revoked {
-		s.end(lock.ErrExpired) // ForceRelease may still be on its way to this step
+		s.end(lock.ErrExpired) // ForceRelease may not have called end yet.
 		return lock.ErrExpired
 	}
 	s.end(lock.ErrReleased)

@@ -1,32 +1,36 @@
-// Package memlock is a [lock.Locker] inside one process: for tests, and for a
-// service that runs as a single process. It excludes nobody outside of it.
+// Package memlock implements [lock.Locker] in memory, for tests and for services that run as
+// one process. It does not exclude other processes.
 //
-// It keeps every promise of the contract in package lock, with these
-// particulars:
+//	locks := memlock.New()
+//	guard := httplock.New(locks, keyfuncs.Header("X-User-ID"))
 //
-//   - Nobody dies alone in a process, so nothing expires: Options.TTL is
-//     checked and then means nothing. A lease is lost only through
-//     [Locker.ForceRelease]. A holder that never releases keeps its key.
-//   - Callers get a key strictly in order of arrival; Options.Since means nothing.
-//   - Fences start from the clock, so that they go on rising when the process
-//     restarts, as long as its clock does not go back by more than it was down.
-//     See below for those beside another Locker.
-//   - Work is compared, and interrupts arrive, at once. Acquire can return a lease
-//     whose context has ended with ErrInterrupted already, where a call with
-//     Options.Interrupt waits behind it.
-//   - There are no goroutines, nothing to close, and nothing is kept for a key
-//     that is free.
+// The presets and the For constructors of join, replay, resume and quota accept this Locker,
+// and then keep their data in memory too.
 //
-// # Beside another Locker
+// The Locker follows the contract of package lock, with these details:
 //
-// As the fallback of a guard (middleware.WithFallback) it stands in for another Locker.
-// A lease that is acquired with the context of the other one's lease on the key has the
-// same fence. From these it learns by how much that clock, a Redis server's, is ahead of
-// this process's or behind it, so that the fences that it gives out by itself are above
-// those which that Locker gave to anybody before, and below those which it will give
-// later. That is as exact as messages are quick, a millisecond or so. A process that
-// has seen no such lease goes by its own clock; where a clock is set meanwhile, so are
-// the fences.
+//   - Leases do not expire, because a holder cannot crash without its process. Options.TTL is
+//     validated but has no effect. Only [Locker.ForceRelease] makes a holder lose its lease. A
+//     holder that never calls Release keeps the key.
+//   - Callers get a key strictly in order of arrival. Options.Since has no effect.
+//   - Fences come from the clock. They keep increasing after a restart, unless the clock was
+//     set back by more than the downtime.
+//   - Work is compared and interrupts are delivered immediately. If a call with
+//     Options.Interrupt is waiting, an earlier Acquire can return a lease that is already
+//     cancelled with [lock.ErrInterrupted].
+//   - The Locker starts no goroutines, needs no Close, and uses no memory for a free key.
+//
+// # Fences of a fallback
+//
+// With middleware.WithFallback, the Locker replaces a primary Locker during an outage. If the
+// context passed to Acquire contains the primary's lease of the same key, the new lease gets
+// the same fence. From these fences, the Locker estimates the offset between the primary's
+// clock and the local clock. Its fences during an outage are therefore greater than the
+// primary's earlier fences, and less than the primary's later fences.
+//
+// The error of the estimate is the latency of a reply, typically about a millisecond. A process
+// that has never held a lease of the primary uses its own clock. If a clock is set during the
+// outage, the fences shift with that clock.
 package memlock
 
 import (
@@ -40,8 +44,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// A Locker excludes the goroutines of one process from each other. Make one
-// with [New]; all methods may be called concurrently.
+// A Locker grants leases to the goroutines of one process. Create it with [New]. Its methods
+// are safe for concurrent use.
 type Locker struct {
 	storeProvider
 	turns  turn.Queue[string, *lease]
@@ -52,14 +56,14 @@ type storeProvider = stores.Provider
 
 var _ lock.Locker = (*Locker)(nil)
 
-// New returns a Locker of its own: two of them exclude nobody from each other.
+// New returns a Locker. Two Lockers do not share their locks.
 func New() *Locker {
 	l := new(Locker)
 	stores.Provide(&l.storeProvider, stores.Memory, nil)
 	return l
 }
 
-// Acquire is as [lock.Locker] says. It never returns ErrUnavailable.
+// Acquire implements [lock.Locker]. It never returns [lock.ErrUnavailable].
 func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
 	if key == "" {
 		return nil, errors.New("memlock: acquire: the key is empty")
@@ -69,8 +73,8 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.
 	}
 	o = o.WithDefaults()
 
-	// The context exists before the turn comes, so that Interrupt finds it in
-	// whatever lease is at the head.
+	// Create the context before joining the queue, because Interrupt can cancel the lease as
+	// soon as it is first.
 	s := new(lease)
 	inner, cancel := context.WithCancelCause(ctx)
 	s.ctx, s.cancel = lock.NewContext(inner, s), cancel
@@ -85,7 +89,7 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.
 	return s, nil
 }
 
-// Interrupt is as [lock.Locker] says, at once.
+// Interrupt implements [lock.Locker]. It cancels the holder's context before it returns.
 func (l *Locker) Interrupt(_ context.Context, key string) (bool, error) {
 	if key == "" {
 		return false, errors.New("memlock: interrupt: the key is empty")
