@@ -12,9 +12,9 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-const away = 1500 * time.Millisecond // within a second, and a margin
+const away = 1500 * time.Millisecond // the limit of one second for a call in an outage, plus a margin
 
-// awaitBack returns a lease once the backend answers again.
+// awaitBack acquires key as soon as the backend is available again.
 func awaitBack(t *testing.T, l lock.Locker, key string) lock.Lease {
 	t.Helper()
 	deadline := time.Now().Add(patience)
@@ -29,7 +29,7 @@ func awaitBack(t *testing.T, l lock.Locker, key string) lock.Lease {
 	}
 }
 
-// within returns what call does, which must not hang with the backend.
+// within returns the result of call, and fails the test if call hangs during the outage.
 func within(t *testing.T, what string, call func() error) error {
 	t.Helper()
 	errs := make(chan error, 1)
@@ -78,7 +78,7 @@ func awayWhileCancelled(t *testing.T, f Fixture) {
 	}
 	f.Heal()
 	for _, l := range f.lockers() {
-		release(t, awaitBack(t, l, "key")) // what was sent has not come to hold the key
+		release(t, awaitBack(t, l, "key")) // The cancelled call must not hold the key.
 	}
 }
 
@@ -89,7 +89,7 @@ func goesAwayWhileWaiting(t *testing.T, f Fixture) {
 	for range 10 {
 		waiters = append(waiters, ask(t.Context(), f.Locker, "key", lock.Options{TTL: longTTL, Wait: patience}))
 	}
-	awaitQueued(t, f.Locker, "key", len(waiters)-1) // at least: see cancelWaitingPeer
+	awaitQueued(t, f.Locker, "key", len(waiters)-1) // The first caller contends with Peer, and does not count.
 	f.Break()
 	start := time.Now()
 	for _, w := range waiters {
@@ -97,7 +97,7 @@ func goesAwayWhileWaiting(t *testing.T, f Fixture) {
 		requireDenied(t, a.lease, a.err, lock.ErrUnavailable)
 	}
 	f.Heal()
-	_ = lease.Release(t.Context()) // unacknowledged or not
+	_ = lease.Release(t.Context()) // The outage may have ended the lease.
 	release(t, awaitBack(t, f.Locker, "key"))
 }
 
@@ -121,6 +121,6 @@ func releaseWhileAway(t *testing.T, f Fixture) {
 	require.Equal(t, err, lease.Release(t.Context()), "calls after the first return what the first returned")
 	f.Heal()
 	for _, l := range f.lockers() {
-		release(t, awaitBack(t, l, "key")) // the TTL would free it later
+		release(t, awaitBack(t, l, "key")) // This wait is shorter than the TTL.
 	}
 }

@@ -56,7 +56,7 @@ func cancelWaiting(t *testing.T, f Fixture) {
 	cancel(errGone)
 	a := await(t, leaver, margin, "the end of a cancelled wait")
 	requireDenied(t, a.lease, a.err, errGone)
-	requireQueued(t, f.Locker, "key", 1) // it left no place behind
+	requireQueued(t, f.Locker, "key", 1) // The cancelled caller has left the queue.
 	release(t, lease)
 	a = await(t, stayer, patience, "the turn of the waiter behind")
 	require.NoError(t, a.err)
@@ -71,8 +71,8 @@ func cancelWaitingPeer(t *testing.T, f Fixture) {
 		contexts := []context.Context{ctx, t.Context()}
 		waiters := make([]<-chan answer, 2)
 		for i := range waiters {
-			// The one that leaves is the foremost of its process, which may be
-			// all that the backend knows of, or is behind it.
+			// Alternate between cancelling the first and the second local caller, because the
+			// backend may have an entry only for the first.
 			who := (i + round) % 2
 			waiters[who] = ask(contexts[who], f.Locker, "key", lock.Options{TTL: longTTL, Wait: patience})
 			spin(2 * time.Millisecond)
@@ -128,7 +128,7 @@ func cancelAnyMoment(t *testing.T, f Fixture) {
 }
 
 func cancelWhenGranted(t *testing.T, f Fixture) {
-	delay := time.Microsecond // closes in on how long it takes until the turn comes
+	delay := time.Microsecond // converges on the duration of a hand-off
 	for range 200 {
 		lease := hold(t, f.Locker, "key", longTTL)
 		ctx, cancel := context.WithCancelCause(t.Context())
@@ -174,7 +174,8 @@ func cancelWhenReleasedPeer(t *testing.T, f Fixture) {
 	}
 }
 
-// Whoever shares a round trip with one that leaves must not leave with it.
+// cancelledTryHarmsNone checks that a cancelled call does not fail the calls that share its
+// round trip.
 func cancelledTryHarmsNone(t *testing.T, f Fixture) {
 	for range 20 {
 		ctx, cancel := context.WithCancelCause(t.Context())
@@ -203,8 +204,8 @@ func cancelledTryHarmsNone(t *testing.T, f Fixture) {
 	}
 }
 
-// requireSoonFree takes the key in every process: a call that has given up
-// may still be cleaning up, but not for as long as its TTL.
+// requireSoonFree acquires the key through every Locker. It allows time for the clean-up of a
+// cancelled call, but less than that call's TTL.
 func requireSoonFree(t *testing.T, f Fixture) {
 	t.Helper()
 	for _, l := range f.lockers() {

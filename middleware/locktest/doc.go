@@ -1,7 +1,7 @@
-// Package locktest checks that a [lock.Locker] keeps what the contract
-// promises: it is to package lock what testing/slogtest is to log/slog.
+// Package locktest checks that a [lock.Locker] follows the contract of package lock. It is for
+// authors of a Locker, and applications do not need it.
 //
-// An implementation runs the suite in one of its own tests:
+// Call [Run] from a test of the implementation:
 //
 //	func TestConformance(t *testing.T) {
 //		locktest.Run(t, func(t *testing.T) locktest.Fixture {
@@ -9,25 +9,22 @@
 //		})
 //	}
 //
-// Every case is a subtest named after the obligation that it checks, so that a
-// failure reads as the promise that was broken. What a Locker has no notion of
-// (other processes, loss, a backend that can be away) it leaves out of its
-// [Fixture], or says so there (work that is compared inside a process only), and the cases
-// about it do not exist for it.
+// Each case is a subtest that is named after the rule that it checks. If the Locker has no
+// other processes, cannot lose a lease or has no backend, leave those fields of the [Fixture]
+// empty. Run then omits the cases that need them.
 //
-// Run with -race: some cases share plain variables between the holders of a
-// key on purpose. A Locker must order memory as a mutex does, that is, what a
-// holder did before Release happens before the next Acquire of the key returns.
+// Run the test with -race, because some cases deliberately share unsynchronized variables
+// between the holders of a key. A Locker must order memory like a mutex: everything that a
+// holder does before Release happens before the next Acquire of that key returns.
 //
-// # How it waits
+// # Timing
 //
-// Nothing here relies on a sleep to make something happen. That a caller waits
-// in the queue is known from MaxQueue: an Acquire with MaxQueue n is answered
-// ErrQueueFull exactly while n callers wait, so asking until that answer comes
-// tells that the n-th has arrived. (While fewer wait, the question takes a place
-// itself for a moment, so the waiters proper come with room to spare.) That a
-// caller with Work waits is known from a try with the same Work, which is then
-// answered with a SameError. Where a promise is an upper bound, the test leaves a
-// margin for a busy machine; where it is that something does not happen, it looks
-// for a TTL or a few.
+// The suite waits for observable states instead of sleeping. To detect that n callers are
+// waiting, it repeats an Acquire with MaxQueue n until the result is ErrQueueFull. That probe
+// can briefly join the queue, so the other callers use a larger MaxQueue. To detect that a
+// caller with Work is waiting, the suite repeats an Acquire with the same Work until the result
+// is a SameError.
+//
+// Time limits include a margin for a busy machine. To check that something does not happen, a
+// case watches for one or several TTLs.
 package locktest

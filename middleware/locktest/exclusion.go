@@ -17,8 +17,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// contend has workers, spread over lockers, hold keys again and again, and
-// calls inside while a lease is held.
+// contend distributes workers over lockers. Each worker repeatedly acquires one of the keys,
+// and calls inside while it holds the lease.
 func contend(t *testing.T, lockers []lock.Locker, keys []string, workers, rounds int, inside func(key int, lease lock.Lease)) {
 	var wg sync.WaitGroup
 	for w := range workers {
@@ -47,8 +47,8 @@ func neverOverlapPeer(t *testing.T, f Fixture) { overlap(t, f.Locker, f.Peer) }
 
 func overlap(t *testing.T, lockers ...lock.Locker) {
 	const workers, rounds = 24, 20
-	// Plain variables on purpose: where two hold a key at once, the race
-	// detector sees it even if their timing hides it.
+	// The fields are not synchronized, so that the race detector reports two concurrent holders
+	// even if the assertions miss them.
 	type guarded struct {
 		inside bool
 		count  int
@@ -64,7 +64,7 @@ func overlap(t *testing.T, lockers ...lock.Locker) {
 		}
 		c.inside, c.last = true, lease
 		count := c.count
-		time.Sleep(10 * time.Microsecond) // a little work, for the others to cut in
+		time.Sleep(10 * time.Microsecond) // Give other workers a chance to overlap.
 		c.count = count + 1
 		c.inside = false
 	})

@@ -9,8 +9,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// fences checks that what a key's holders get rises, or is always 0: a Locker
-// that cannot fence.
+// fences checks that the fences of one key increase. A Locker without fences must always return
+// 0.
 type fences struct {
 	seen bool
 	last uint64
@@ -37,7 +37,7 @@ func fencesRisePeer(t *testing.T, f Fixture) { rise(t, f.Locker, f.Peer) }
 func rise(t *testing.T, lockers ...lock.Locker) {
 	keys := []string{"a", "b"}
 	seen := make([]fences, len(keys))
-	for i := range 20 { // each free in between
+	for i := range 20 { // without contention
 		for k, key := range keys {
 			lease := hold(t, lockers[i%len(lockers)], key, longTTL)
 			seen[k].check(t, lease)

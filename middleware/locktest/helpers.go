@@ -12,13 +12,13 @@ import (
 )
 
 const (
-	shortTTL = 500 * time.Millisecond // long enough for a renewal to come in time on a busy machine
-	longTTL  = 30 * time.Second       // never runs out during a case: what it would free stays visible
-	margin   = time.Second            // that an upper bound may be late by
-	patience = 10 * time.Second       // for what must happen, however slow the machine
+	shortTTL = 500 * time.Millisecond // long enough for a timely renewal on a busy machine
+	longTTL  = 30 * time.Second       // longer than any case, so that an expiry cannot hide a leaked lock
+	margin   = time.Second            // the tolerance of a time limit
+	patience = 10 * time.Second       // the wait for an event that must happen
 )
 
-// hold acquires a key that is free or about to be.
+// hold acquires a key that is free or will soon be free.
 func hold(t *testing.T, l lock.Locker, key string, ttl time.Duration) lock.Lease {
 	t.Helper()
 	lease, err := l.Acquire(t.Context(), key, lock.Options{TTL: ttl, Wait: patience})
@@ -31,14 +31,14 @@ func release(t *testing.T, lease lock.Lease) {
 	require.NoError(t, lease.Release(t.Context()))
 }
 
-// requireBusy tries once and must be turned away.
+// requireBusy checks that an Acquire without Wait returns ErrBusy.
 func requireBusy(t *testing.T, l lock.Locker, key string) {
 	t.Helper()
 	lease, err := l.Acquire(t.Context(), key, lock.Options{TTL: longTTL})
 	requireDenied(t, lease, err, lock.ErrBusy)
 }
 
-// requireFree tries once and must get the key; it leaves it free.
+// requireFree checks that an Acquire without Wait succeeds, and releases the key.
 func requireFree(t *testing.T, l lock.Locker, key string) {
 	t.Helper()
 	lease, err := l.Acquire(t.Context(), key, lock.Options{TTL: longTTL})
@@ -46,9 +46,9 @@ func requireFree(t *testing.T, l lock.Locker, key string) {
 	release(t, lease)
 }
 
-// requireDenied checks what Acquire returned: no lease, and an error that
-// matches want and is nothing else that Acquire may say. A nil want is what
-// none of that is for: a caller's mistake.
+// requireDenied checks that Acquire returned no lease, and an error that matches want but no
+// other error of Acquire. If want is nil, the error must match none of them, as for an invalid
+// argument.
 func requireDenied(t *testing.T, lease lock.Lease, err, want error) {
 	t.Helper()
 	if lease != nil {
@@ -75,7 +75,7 @@ func requireDenied(t *testing.T, lease lock.Lease, err, want error) {
 	}
 }
 
-// An answer is what an Acquire in the background returned.
+// An answer is the result of a background Acquire.
 type answer struct {
 	lease lock.Lease
 	err   error
@@ -93,7 +93,7 @@ func ask(ctx context.Context, l lock.Locker, key string, o lock.Options) <-chan 
 	return answers
 }
 
-// enqueue starts an Acquire that is then known to wait, as the n-th.
+// enqueue starts an Acquire, and returns when that call is the n-th waiting caller.
 func enqueue(ctx context.Context, t *testing.T, l lock.Locker, key string, n int) <-chan answer {
 	t.Helper()
 	// The first waiter must outlast the set-up of a long queue on a busy machine.
@@ -102,8 +102,8 @@ func enqueue(ctx context.Context, t *testing.T, l lock.Locker, key string, n int
 	return answers
 }
 
-// awaitQueued returns once n callers of l wait for key, which must be held by
-// a lease of l. While fewer do, the question itself waits, for a moment.
+// awaitQueued waits until n callers of l are waiting for key, which a lease of l must hold.
+// While fewer are waiting, its probe briefly joins the queue.
 func awaitQueued(t *testing.T, l lock.Locker, key string, n int) {
 	t.Helper()
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); {
@@ -116,7 +116,7 @@ func awaitQueued(t *testing.T, l lock.Locker, key string, n int) {
 	require.Fail(t, "waiters do not count", "%d wait, yet MaxQueue %d is never reached", n, n)
 }
 
-// requireQueued checks that no more than n callers of l wait for key.
+// requireQueued checks that exactly n callers of l are waiting for key.
 func requireQueued(t *testing.T, l lock.Locker, key string, n int) {
 	t.Helper()
 	if n > 0 {
@@ -126,7 +126,7 @@ func requireQueued(t *testing.T, l lock.Locker, key string, n int) {
 	requireDenied(t, lease, err, lock.ErrBusy)
 }
 
-// await returns what comes from c within limit.
+// await receives a value from c, or fails the test after limit.
 func await[T any](t *testing.T, c <-chan T, limit time.Duration, what string) (v T) {
 	t.Helper()
 	select {

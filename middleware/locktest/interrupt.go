@@ -20,7 +20,7 @@ func interrupted(t *testing.T, f Fixture, holder, other lock.Locker) {
 	requireEnds(t, lease, lock.ErrInterrupted, f.shortTTL()+margin)
 	interrupt(t, other, "key", true)
 
-	// The key stays the holder's for as long as it needs to come to an end.
+	// An interrupted holder keeps the key until it calls Release.
 	got, err := other.Acquire(t.Context(), "key", lock.Options{TTL: shortTTL, Wait: shortTTL + f.shortTTL()})
 	requireDenied(t, got, err, lock.ErrBusy)
 	release(t, lease)
@@ -66,17 +66,17 @@ func interruptSparesNext(t *testing.T, f Fixture) {
 	for _, l := range f.lockers() {
 		lease := hold(t, f.Locker, "key", shortTTL)
 		interrupt(t, f.Peer, "key", true)
-		release(t, lease) // perhaps before it has heard
+		release(t, lease) // The interrupt may not have arrived yet.
 		next := hold(t, l, "key", shortTTL)
 		requireAlive(t, next, shortTTL+f.shortTTL())
 		release(t, next)
 	}
 }
 
-// A stop that is asked for arrives with a renewal at the latest.
+// stopsWithin returns the time limit for an interrupt, which must arrive by the next renewal.
 func (f Fixture) stopsWithin() time.Duration { return f.shortTTL()/3 + margin }
 
-// pressing are the Options of a call that waits and has the holder asked to stop.
+// pressing returns the Options of a call that waits and interrupts the holder.
 func pressing(work string) lock.Options {
 	o := doing(work)
 	o.Interrupt = true
@@ -93,7 +93,7 @@ func pressed(t *testing.T, f Fixture, holder, other lock.Locker) {
 		presses := ask(t.Context(), other, "key", pressing(works[1]))
 		requireEnds(t, lease, lock.ErrInterrupted, f.stopsWithin())
 
-		// The key stays the holder's for as long as it needs to come to an end.
+		// An interrupted holder keeps the key until it calls Release.
 		select {
 		case a := <-presses:
 			require.Fail(t, "the wait is over before the holder has released", "%v", a.err)
@@ -112,10 +112,9 @@ func pressNext(t *testing.T, f Fixture) { pressedNext(t, f, f.Locker) }
 
 func pressNextPeer(t *testing.T, f Fixture) { pressedNext(t, f, f.Peer) }
 
-// pressedNext has somebody wait with Interrupt behind one who waits as well: the holder
-// has to stop and so has that one, as it gets the key. Between processes it may be that
-// the one who interrupts gets it first, and there is nobody to be interrupted; then it
-// is tried again.
+// pressedNext queues an interrupting call behind another waiting call. The holder must be
+// interrupted, and so must the waiting call when it gets the key. Across processes, the
+// interrupting call can get the key first, so pressedNext runs several rounds.
 func pressedNext(t *testing.T, f Fixture, other lock.Locker) {
 	for round, met := 0, 0; met < 3 && round < 20; round++ {
 		lease := holdDoing(t, f.Locker, "key", "a")
@@ -147,8 +146,8 @@ func pressedNext(t *testing.T, f Fixture, other lock.Locker) {
 	requireFree(t, other, "key")
 }
 
-// Who has interrupted others to get the key is as safe there as anybody, and so are
-// those who get it later.
+// pressEnds checks that an interrupting call interrupts neither its own lease nor later
+// holders.
 func pressEnds(t *testing.T, f Fixture) {
 	for _, l := range f.lockers() {
 		lease := holdDoing(t, f.Locker, "key", "a")
@@ -191,7 +190,7 @@ func spareSame(t *testing.T, holder, other lock.Locker) {
 	requireAlive(t, a.lease, shortTTL)
 	release(t, a.lease)
 
-	// It is waited for where the call says so.
+	// With AnyRun, the call waits for a holder with the same Work, and does not interrupt it.
 	lease = holdDoing(t, holder, "key", "work")
 	o := pressing("work")
 	o.Except = []string{lock.AnyRun}
@@ -219,7 +218,8 @@ func pressGivenUp(t *testing.T, f Fixture) { givenUp(t, f, f.Locker, f.Locker) }
 
 func pressGivenUpPeer(t *testing.T, f Fixture) { givenUp(t, f, f.Peer, f.Locker) }
 
-// givenUp has somebody wait with Interrupt, and leave before the one ahead gets the key.
+// givenUp checks that an interrupting call has no effect on later holders after its wait has
+// ended.
 func givenUp(t *testing.T, f Fixture, holder, other lock.Locker) {
 	for _, cancelled := range []bool{true, false} {
 		lease := holdDoing(t, holder, "key", "a")

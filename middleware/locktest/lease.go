@@ -55,7 +55,7 @@ func parentEnds(t *testing.T, f Fixture) {
 	require.NoError(t, err)
 	cancel(errGone)
 	requireEnds(t, lease, errGone, margin)
-	for ended := time.Now(); time.Since(ended) < margin; { // the holder may still be at it
+	for ended := time.Now(); time.Since(ended) < margin; { // The holder may still be running.
 		requireBusy(t, f.Locker, "key")
 	}
 	release(t, lease)
@@ -148,8 +148,8 @@ func nothingLeftRunning(t *testing.T, f Fixture) {
 		}
 	}
 	const rounds = 50
-	round(3)                                  // what the Locker keeps for all leases is running now,
-	most := runtime.NumGoroutine() + rounds/2 // but for a few connections
+	round(3)                                  // Start the Locker's permanent goroutines.
+	most := runtime.NumGoroutine() + rounds/2 // Allow for a few more connections.
 	round(rounds)
 	deadline := time.Now().Add(5 * time.Second)
 	for runtime.NumGoroutine() > most {

@@ -7,29 +7,28 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// A Fixture is what the suite needs of one implementation.
+// A Fixture connects the suite to one implementation. Only Locker is required.
 type Fixture struct {
-	// Locker is what is tested.
+	// Locker is the implementation under test.
 	Locker lock.Locker
 
-	// Peer holds the same keys as another process does: a second Locker on the
-	// same backend. nil: leases are not shared between processes.
+	// Peer is a second Locker on the same backend, which represents another process. Leave it
+	// nil if processes do not share locks.
 	Peer lock.Locker
 
-	// LocalWork says that Options.Work is compared among the callers of one process
-	// only, as where no single server knows all who wait: one of Peer waits as for
-	// any other work. Options.Interrupt reaches other processes all the same.
+	// LocalWork declares that the Locker compares Options.Work only within one process, for
+	// example because no single server has the whole queue. A caller of Peer with the same Work
+	// then waits like any other caller. Options.Interrupt must still reach other processes.
 	LocalWork bool
 
-	// Lose makes the backend forget who holds the key, behind the holder's
-	// back, as a failover or an expiry does. It must not take back fences that
-	// were given out. nil: leases cannot be lost.
+	// Lose deletes the key's lock in the backend without notifying the holder, as a failover or
+	// an expiry does. Later fences must still be greater than earlier ones. Leave Lose nil if
+	// leases cannot be lost.
 	Lose func(key string)
 
-	// Break makes the backend unreachable for Locker, and for Peer or not,
-	// until Heal is called; a backend that swallows what it is sent finds more
-	// than one that refuses connections. Heal may be called more than once.
-	// Both nil: there is no backend.
+	// Break makes the backend unreachable for Locker, and optionally for Peer, until Heal is
+	// called. A Break that silently drops traffic finds more bugs than one that refuses
+	// connections. Heal must be safe to call repeatedly. Leave both nil if there is no backend.
 	Break, Heal func()
 
 	// MinTTL is the shortest TTL that the Locker offers, if it extends or replaces
@@ -38,9 +37,9 @@ type Fixture struct {
 	MinTTL time.Duration
 }
 
-// Run checks every obligation that applies, each in a subtest with a Fixture
-// of its own. open is called once more for t itself, to see what applies. What
-// it opens is to be closed by t.Cleanup.
+// Run runs each applicable case as a subtest, and calls open for a new Fixture each time. It
+// first calls open with t itself, to select the cases. open must use t.Cleanup to close what it
+// creates.
 func Run(t *testing.T, open func(t *testing.T) Fixture) {
 	has := open(t)
 	switch {
@@ -56,7 +55,7 @@ func Run(t *testing.T, open func(t *testing.T) Fixture) {
 	}
 }
 
-// lockers returns the one or two that see the same keys.
+// lockers returns Locker, and Peer if there is one.
 func (f Fixture) lockers() []lock.Locker {
 	if f.Peer == nil {
 		return []lock.Locker{f.Locker}
@@ -69,7 +68,7 @@ func (f Fixture) shortTTL() time.Duration { return max(shortTTL, f.MinTTL) }
 
 type obligation struct {
 	name    string
-	applies func(Fixture) bool // nil: to every Locker
+	applies func(Fixture) bool // nil if the case applies to every Locker
 	run     func(*testing.T, Fixture)
 }
 

@@ -18,8 +18,8 @@ func lossEndsContext(t *testing.T, f Fixture) {
 	}
 }
 
-// A handler may go on for long after its lease was lost, or never come back:
-// the next one must not have to wait for its Release, in any process.
+// lossFreesKey checks that the next holder, in any process, does not wait for the Release of a
+// lost lease. The previous handler may run for a long time, or never return.
 func lossFreesKey(t *testing.T, f Fixture) {
 	for _, l := range f.lockers() {
 		lost := hold(t, f.Locker, "key", f.shortTTL())
@@ -66,7 +66,7 @@ func stolenEndsContext(t *testing.T, f Fixture) {
 	release(t, thief)
 }
 
-// requireLost releases a lost lease, twice: both calls say want and not other.
+// requireLost releases a lost lease twice. Both errors must match want and not other.
 func requireLost(t *testing.T, lease lock.Lease, want, other error) {
 	t.Helper()
 	for range 2 {

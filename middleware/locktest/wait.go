@@ -58,7 +58,7 @@ func tryNeitherQueuesNorOvertakes(t *testing.T, f Fixture) {
 		requireQueued(t, f.Locker, "key", 1)
 
 		release(t, lease)
-		requireBusy(t, f.Locker, "key") // the waiter's, whether it knows yet or not
+		requireBusy(t, f.Locker, "key") // The key belongs to the waiter, even before its Acquire returns.
 		a := await(t, waiter, patience, "the waiter's turn")
 		require.NoError(t, a.err)
 		lease = a.lease
@@ -67,8 +67,7 @@ func tryNeitherQueuesNorOvertakes(t *testing.T, f Fixture) {
 	requireFree(t, f.Locker, "key")
 }
 
-// requireAhead checks how many a caller was told to be behind. It is exact
-// where the holder is of the same process.
+// requireAhead checks BusyError.Ahead, which is exact if the holder is in the same process.
 func requireAhead(t *testing.T, err error, want int) {
 	t.Helper()
 	busy, ok := errors.AsType[*lock.BusyError](err)
@@ -92,8 +91,8 @@ func waitOutlastsTTLPeer(t *testing.T, f Fixture) {
 	boundedWait(t, f, f.Peer, f.shortTTL(), 3*f.shortTTL())
 }
 
-// boundedWait has many wait for a key that stays held: each is turned away
-// after its own wait, however many wait before it.
+// boundedWait queues many callers for a key that stays held. Each must be rejected after its
+// own Wait, regardless of its queue position.
 func boundedWait(t *testing.T, f Fixture, holder lock.Locker, ttl, wait time.Duration) {
 	lease := hold(t, holder, "key", ttl)
 	var waiters []<-chan answer
@@ -148,7 +147,7 @@ func queueFull(t *testing.T, f Fixture) {
 			requireDenied(t, a.lease, a.err, lock.ErrQueueFull)
 			requireAhead(t, a.err, i+2)
 		}
-		// One more than there are fits, and the default is DefaultMaxQueue.
+		// A greater MaxQueue admits the call, and so does the default until the queue is full.
 		roomy := lock.Options{Wait: time.Millisecond, MaxQueue: i + 2}
 		if i+1 < n {
 			roomy.MaxQueue = 0

@@ -11,7 +11,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// doing are the Options of a call that waits, of which others can tell what it does.
+// doing returns the Options of a waiting call with the given Work.
 func doing(work string) lock.Options {
 	return lock.Options{TTL: shortTTL, Wait: patience, Work: work}
 }
@@ -24,8 +24,8 @@ func holdDoing(t *testing.T, l lock.Locker, key, work string) lock.Lease {
 	return lease
 }
 
-// enqueueDoing starts an Acquire that then waits, as l itself can tell. It returns
-// the name of that call, too.
+// enqueueDoing starts an Acquire with Work, and returns when l reports that call as waiting.
+// run is the call's name in a SameError.
 func enqueueDoing(ctx context.Context, t *testing.T, l lock.Locker, key string, o lock.Options) (answers <-chan answer, run string) {
 	t.Helper()
 	answers = ask(ctx, l, key, o)
@@ -40,8 +40,8 @@ func enqueueDoing(ctx context.Context, t *testing.T, l lock.Locker, key string, 
 	return nil, ""
 }
 
-// requireSame asks with a try and with a wait, with and without Interrupt: each is
-// told at once of the same run, which is returned.
+// requireSame calls Acquire with and without Wait and Interrupt. Each call must immediately
+// return a SameError with the same Run, which requireSame returns.
 func requireSame(t *testing.T, l lock.Locker, key string, o lock.Options) (run string) {
 	t.Helper()
 	for _, wait := range []time.Duration{0, patience} {
@@ -58,7 +58,7 @@ func requireSame(t *testing.T, l lock.Locker, key string, o lock.Options) (run s
 	return run
 }
 
-// sameRun checks an answer that somebody does the same.
+// sameRun checks that a is a SameError, and returns its Run.
 func sameRun(t *testing.T, a answer) string {
 	t.Helper()
 	require.Nil(t, a.lease, "a lease was given out")
@@ -71,7 +71,7 @@ func sameRun(t *testing.T, a answer) string {
 	return same.Run
 }
 
-// requireOther tries once and must be turned away as by somebody who does another work.
+// requireOther checks that an Acquire without Wait returns a BusyError and not a SameError.
 func requireOther(t *testing.T, l lock.Locker, key string, o lock.Options) {
 	t.Helper()
 	o.TTL, o.Wait = shortTTL, 0
@@ -79,8 +79,8 @@ func requireOther(t *testing.T, l lock.Locker, key string, o lock.Options) {
 	requireDenied(t, lease, err, lock.ErrBusy)
 }
 
-// awaitOther is requireOther once somebody who did the same has gone, of which a backend may
-// have yet to hear.
+// awaitOther is like requireOther, but first gives the backend time to remove a caller with the
+// same Work that has stopped waiting.
 func awaitOther(t *testing.T, l lock.Locker, key string, o lock.Options) {
 	t.Helper()
 	o.TTL, o.Wait = shortTTL, 0
@@ -105,7 +105,7 @@ func heldWork(t *testing.T, holder, other lock.Locker) {
 		require.False(t, runs[run], "two calls have one name")
 		runs[run] = true
 		requireAlive(t, lease, 0)
-		requireOther(t, other, "key", lock.Options{Work: "work", Except: []string{run}}) // none of those who were told waits
+		requireOther(t, other, "key", lock.Options{Work: "work", Except: []string{run}}) // No rejected call has stayed in the queue.
 		release(t, lease)
 		requireFree(t, other, "key")
 	}
@@ -127,12 +127,12 @@ func waitingWork(t *testing.T, waiter, other lock.Locker) {
 	requireFree(t, other, "key")
 }
 
-// Who does something else, or does not say, is turned away or waits as ever.
+// workDiffers checks that a call with different or empty Work is rejected or queued as usual.
 func workDiffers(t *testing.T, f Fixture) {
 	works := []string{"", "work", "Work", "work ", "x.work", "x:work", "\x00", "\xff"}
 	for _, l := range f.lockers() {
 		for _, held := range works {
-			lease, err := f.Locker.Acquire(t.Context(), "key", pressing(held)) // nobody is there to be interrupted
+			lease, err := f.Locker.Acquire(t.Context(), "key", pressing(held)) // The key is free, so no holder is interrupted.
 			require.NoError(t, err)
 			for _, work := range works {
 				if work == "" || work != held {
@@ -170,7 +170,8 @@ func exceptedWork(t *testing.T, holder, other lock.Locker) {
 	o.Except = []string{"another"}
 	require.Equal(t, run, requireSame(t, other, "key", o))
 
-	// Only the run that is named is another: one that waits is still the same.
+	// Except exempts only the runs that it names. A waiting call with the same Work still
+	// causes a SameError.
 	o.Except = []string{"another", run}
 	requireOther(t, other, "key", o)
 	waits, second := enqueueDoing(t.Context(), t, other, "key", o)
@@ -192,7 +193,8 @@ func exceptedWork(t *testing.T, holder, other lock.Locker) {
 	requireFree(t, holder, "key")
 }
 
-// Work is over when its lease is, or soon after its wait: nobody is told of it any more.
+// workEnds checks that a call causes no SameError after its release, or soon after its wait has
+// ended.
 func workEnds(t *testing.T, f Fixture) { endedWork(t, f.Locker, f.Locker) }
 
 func workEndsPeer(t *testing.T, f Fixture) { endedWork(t, f.Peer, f.Locker) }
@@ -225,8 +227,8 @@ func workOnce(t *testing.T, f Fixture) { manyDoTheSame(t, f.Locker) }
 
 func workOncePeer(t *testing.T, f Fixture) { manyDoTheSame(t, f.Locker, f.Peer) }
 
-// manyDoTheSame has many come at once, for a key that is free and one that is held: one
-// of them gets it or waits for it, and all others are told of that one.
+// manyDoTheSame starts many concurrent calls with the same Work, for a free key and for a held
+// key. One call must get the key, and all others must get a SameError that names that call.
 func manyDoTheSame(t *testing.T, lockers ...lock.Locker) {
 	const n = 24
 	for round := range 10 {

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// A Calendar is a window that begins when a day or a month does, in a time zone: see
-// [PerDay] and [PerMonth].
+// A Calendar is a window that follows the days or months of a time zone. Create one with
+// [PerDay] or [PerMonth].
 type Calendar struct {
 	period period
 	zone   *time.Location
@@ -21,13 +21,12 @@ const (
 	month
 )
 
-// PerDay is for each day of the calendar, from midnight on, in a zone; nil: UTC. In the days
-// on which clocks are changed it has 23 or 25 hours. All processes need the same zone:
-// load it by its name rather than take [time.Local].
+// PerDay returns a window that restarts at each midnight in zone, or in UTC if zone is nil.
+// When daylight saving time starts or ends, a day has 23 or 25 hours. All processes must use
+// the same zone, so load it by name instead of using [time.Local].
 func PerDay(zone *time.Location) Calendar { return calendarIn(day, zone) }
 
-// PerMonth is for each month of the calendar, from midnight of the first on, in a zone: see
-// [PerDay].
+// PerMonth is like [PerDay], but the window restarts on the first day of each month.
 func PerMonth(zone *time.Location) Calendar { return calendarIn(month, zone) }
 
 func calendarIn(p period, zone *time.Location) Calendar {
@@ -44,8 +43,8 @@ func (c Calendar) unit() string {
 	return "day"
 }
 
-// zoneName is the name of the zone in the letters that a store allows. Zones that are not
-// from the database have any.
+// zoneName returns the zone's name with only the characters that a store allows. A zone from
+// [time.FixedZone] can have any name.
 func (c Calendar) zoneName() string {
 	return strings.Map(func(r rune) rune {
 		switch {
@@ -57,14 +56,14 @@ func (c Calendar) zoneName() string {
 	}, c.zone.String())
 }
 
-// beginnings are those of the window before now's, of that, and of the two after it.
+// beginnings returns the start times of the previous window, the current one and the next two.
 func (c Calendar) beginnings(now time.Time) [4]time.Time {
 	this := c.beginning(now)
 	next := c.after(this)
 	return [4]time.Time{c.beginning(this.Add(-1)), this, next, c.after(next)}
 }
 
-// beginning is that of the window that t is in.
+// beginning returns the start of the window that contains t.
 func (c Calendar) beginning(t time.Time) time.Time {
 	y, m, d := t.In(c.zone).Date()
 	if c.period == month {
@@ -73,8 +72,8 @@ func (c Calendar) beginning(t time.Time) time.Time {
 	return firstInstant(y, m, d, c.zone)
 }
 
-// after is the beginning of the window after the one that begins at t. There are days that
-// were left out: when Samoa crossed the date line, say.
+// after returns the start of the window that follows the one starting at t. It loops because a
+// zone can skip a date, as Samoa did when it crossed the date line.
 func (c Calendar) after(t time.Time) time.Time {
 	y, m, d := t.In(c.zone).Date()
 	for n := 1; ; n++ {
@@ -88,20 +87,20 @@ func (c Calendar) after(t time.Time) time.Time {
 	}
 }
 
-// firstInstant is the first one at which it is that day, or a later one. It is not always
-// midnight: where clocks are put forward then, the day begins at one; and where they are put
-// back to midnight it is the first of two.
+// firstInstant returns the first instant at which the date in zone is the given one or later.
+// If the clocks skip midnight, the day starts at 01:00. If midnight occurs twice, the day
+// starts at the first one.
 func firstInstant(y int, m time.Month, d int, zone *time.Location) time.Time {
 	date := time.Date(y, m, d, 0, 0, 0, 0, time.UTC) // normalized
-	// All instants of that date are within a day and a bit of its midnight in UTC.
+	// In every zone, the date starts less than 26 hours before its midnight in UTC.
 	before := date.Add(-26 * time.Hour).In(zone)
 	for {
 		_, offset := before.Zone()
-		midnight := date.Add(-time.Duration(offset) * time.Second).In(zone) // with that offset
+		midnight := date.Add(-time.Duration(offset) * time.Second).In(zone) // if this offset applies
 		_, until := before.ZoneBounds()
 		if until.IsZero() || midnight.Before(until) {
 			if midnight.Before(before) {
-				return before // the offset has begun later that day
+				return before // The clocks skipped midnight.
 			}
 			return midnight
 		}
@@ -109,5 +108,5 @@ func firstInstant(y int, m time.Month, d int, zone *time.Location) time.Time {
 	}
 }
 
-// String says what c is, as in "per month in Europe/Berlin".
+// String describes c, as in "per month in Europe/Berlin".
 func (c Calendar) String() string { return fmt.Sprintf("per %s in %v", c.unit(), c.zone) }

@@ -50,7 +50,8 @@ func setHeaders(h http.Header, limits []Limit, stands []reservations.Standing) {
 	}
 }
 
-// policy returns l as an item of RateLimit-Policy. A calendar's window has no length of its own.
+// policy returns l as an item of RateLimit-Policy. It omits the length of a calendar window,
+// because that length varies.
 func (l Limit) policy() string {
 	item := fmt.Sprintf("%q;q=%d", l.name(), l.n)
 	switch {

@@ -44,7 +44,8 @@ func (b *Budget) reserve(ctx context.Context, p *plan, policy outage.Policy) (*R
 }
 
 // try reserves all parts or none. No script can do that, because accounts can be on different
-// servers. The first account goes ahead, so that its rejected requests never hold shared quota.
+// servers. The first account is reserved before the others, so that a request which it rejects
+// never holds shared quota.
 func (p *plan) try(ctx context.Context, store reservations.ScopedStore) (string, error) {
 	id := rand.Text() // new for each attempt, because a store refuses a cancelled ID
 	reserve := func(pt *part) error {

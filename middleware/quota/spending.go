@@ -30,7 +30,7 @@ type spending struct {
 	charge   Usage         // tokens to charge, set by EndResponse
 }
 
-// Plan implements [middleware.Budget].
+// Plan implements [middleware.Budget]. Applications do not call it.
 func (b *Budget) Plan(r *http.Request, body func() ([]byte, error)) (middleware.Spending, error) {
 	s := &spending{budget: b}
 	for _, scope := range b.scopes {
