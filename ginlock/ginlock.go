@@ -6,6 +6,7 @@ import (
 
 	"github.com/gin-gonic/gin"
 
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -82,6 +83,11 @@ type handlers struct {
 	failed     bool
 	written    bool
 }
+
+var (
+	_ optional.Unanswerer = (*handlers)(nil)
+	_ optional.Failer     = (*handlers)(nil)
+)
 
 func (h *handlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.c.Request = r

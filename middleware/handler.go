@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/http"
 
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/internal/respwriter"
 )
 
@@ -62,7 +63,7 @@ func (req *request) setRole(role string) {
 
 // endCause returns the cause for Claim.End and Spending.Settle after next has returned.
 func endCause(ctx context.Context, next http.Handler, routerMayRespond bool) error {
-	switch adapter, ok := next.(interface{ Failed() bool }); {
+	switch adapter, ok := next.(optional.Failer); {
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
 	case unanswered(next) && ok && adapter.Failed():
@@ -75,6 +76,6 @@ func endCause(ctx context.Context, next http.Handler, routerMayRespond bool) err
 
 // unanswered reports whether next has left the response to outer middleware.
 func unanswered(next http.Handler) bool {
-	adapter, ok := next.(interface{ Unanswered() bool })
+	adapter, ok := next.(optional.Unanswerer)
 	return ok && adapter.Unanswered()
 }

@@ -3,6 +3,7 @@ package middleware
 import (
 	"context"
 
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -10,10 +11,7 @@ import (
 // guard calls the Recorder, which saves two round trips. Package quota implements it.
 type overlappingSpending interface {
 	Spending
-
-	// EndResponse writes what the writer from Begin has held back. Settle then no longer
-	// uses that writer.
-	EndResponse(cause error)
+	optional.ResponseEnder
 }
 
 type reserveResult struct {

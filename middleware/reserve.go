@@ -6,6 +6,7 @@ import (
 	"net/http"
 
 	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/internal/reqbody"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -72,7 +73,7 @@ func (req *request) settle() {
 	if !req.reserved {
 		return
 	}
-	if spending, ok := req.spending.(interface{ Waive() }); ok && req.scope.bypassed() {
+	if spending, ok := req.spending.(optional.Waiver); ok && req.scope.bypassed() {
 		spending.Waive()
 	}
 	if spending, ok := req.spending.(overlappingSpending); ok && req.claim != nil {
@@ -84,7 +85,7 @@ func (req *request) settle() {
 }
 
 func (req *request) reportSettled(event lock.Settled) {
-	if priced, ok := req.spending.(interface{ Cost() int64 }); ok && req.details != nil {
+	if priced, ok := req.spending.(optional.Coster); ok && req.details != nil {
 		req.details.Cost = priced.Cost()
 	}
 	event.Key = req.key

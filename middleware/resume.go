@@ -5,11 +5,11 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"time"
 
 	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/detach"
 	"github.com/reqlock/reqlock/internal/modelapi"
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/respwriter"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -39,12 +39,6 @@ type resumable struct {
 	// Both are nil until openLog has succeeded.
 	log    StreamLog
 	writer *detach.Writer
-}
-
-// resumableRun is a [Run] that treats the readers of a log as clients. Package join implements it.
-type resumableRun interface {
-	ExtendDetach(lastRead func() time.Time)
-	StopPacing()
 }
 
 // identifyStream sets req.stream.
@@ -96,7 +90,7 @@ func (req *request) openLog(ctx context.Context) error {
 		return nil
 	}
 	client := req.client
-	run, shared := req.run.(resumableRun)
+	run, shared := req.run.(optional.ResumableRun)
 	s.Request = req.r
 	s.Unblock = func() {
 		respwriter.FailWrites(client)

@@ -75,7 +75,7 @@ func (g *Guard) checkSetUp() {
 		warnIf(stores.PlacementOf(g.resumer) == stores.Local, localLogs)
 		warnIf(stores.PlacementOf(g.budget) == stores.Local, localBudget)
 	}
-	_, linksProcesses := g.locks.(interface{ Runs() runs.Link })
+	_, linksProcesses := g.locks.(runs.Linker)
 	warnIf(g.sharer != nil && g.sharer.Across() && !linksProcesses, foreignSharer)
 }
 

@@ -28,6 +28,12 @@ type Link interface {
 	Stream(key, name string) Stream
 }
 
+// A Linker is a Locker that can connect its processes.
+type Linker interface {
+	// Runs returns the Locker's Link, or nil if its topology has none.
+	Runs() Link
+}
+
 // A Message is sent to the process that has a run.
 type Message struct {
 	Key  string // key of the run; needed only by Send

@@ -12,9 +12,12 @@ const (
 
 func (p Placement) placed() Placement { return p }
 
+// Placed is implemented by each feature that embeds a [Placement].
+type Placed interface{ placed() Placement }
+
 // PlacementOf returns the Placement that feature embeds, or 0.
 func PlacementOf(feature any) Placement {
-	if f, ok := feature.(interface{ placed() Placement }); ok {
+	if f, ok := feature.(Placed); ok {
 		return f.placed()
 	}
 	return 0

@@ -8,6 +8,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/detach"
 	"github.com/reqlock/reqlock/internal/memlimit"
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/internal/transcript"
 	"github.com/reqlock/reqlock/middleware"
 )
@@ -31,6 +32,11 @@ type run struct {
 	viewers int  // guarded by of.mu
 	remote  bool // whether the run follows another process; guarded by of.mu
 }
+
+var (
+	_ middleware.Run        = (*run)(nil)
+	_ optional.ResumableRun = (*run)(nil)
+)
 
 // newRun returns a run whose context has the values of ctx, but not its cancellation.
 func newRun(ctx context.Context, s *Sharer, c middleware.Call) *run {

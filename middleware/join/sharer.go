@@ -57,7 +57,7 @@ func New(locks *redislock.Locker, opts ...Option) *Sharer {
 
 func newSharer(l lock.Locker, c config) *Sharer {
 	s := &Sharer{config: c, runs: make(map[string]*run), mirrors: make(map[string][]*mirror)}
-	if linked, ok := l.(interface{ Runs() runs.Link }); ok && !stores.IsNil(l) && linked.Runs() != nil {
+	if linked, ok := l.(runs.Linker); ok && !stores.IsNil(l) && linked.Runs() != nil {
 		s.others = linked.Runs()
 		s.others.AddReceiver(s)
 	}

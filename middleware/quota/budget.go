@@ -32,7 +32,10 @@ type Budget struct {
 
 type placement = stores.Placement
 
-var _ middleware.Budget = (*Budget)(nil)
+var (
+	_ middleware.Budget = (*Budget)(nil)
+	_ stores.Placed     = (*Budget)(nil)
+)
 
 // TTL is the lifetime of a reservation that is no longer renewed, for example because its process
 // died. After that time its [Concurrent] slot is free, and its estimate stays charged.

@@ -7,6 +7,7 @@ import (
 	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/ginctx"
 	"github.com/reqlock/reqlock/internal/modelapi"
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -29,6 +30,13 @@ type spending struct {
 	ended    bool          // EndResponse has run
 	charge   Usage         // tokens to charge, set by EndResponse
 }
+
+var (
+	_ middleware.Spending    = (*spending)(nil)
+	_ optional.ResponseEnder = (*spending)(nil)
+	_ optional.Waiver        = (*spending)(nil)
+	_ optional.Coster        = (*spending)(nil)
+)
 
 // Plan implements [middleware.Budget]. Applications do not call it.
 func (b *Budget) Plan(r *http.Request, body func() ([]byte, error)) (middleware.Spending, error) {

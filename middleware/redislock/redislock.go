@@ -49,7 +49,10 @@ type recordStore struct {
 	pending.Owner
 }
 
-var _ lock.Locker = (*Locker)(nil)
+var (
+	_ lock.Locker = (*Locker)(nil)
+	_ runs.Linker = (*Locker)(nil)
+)
 
 // New returns a Locker on a single server, on Sentinel's master or on a Cluster.
 // client must be a *redis.Client or a *redis.ClusterClient. New reports all invalid
@@ -178,18 +181,19 @@ func (l *Locker) storeSet() (stores.Set, error) {
 	return stores.Set{Records: l.records, Reservations: l.reservations, Logs: l.logs}, nil
 }
 
-// Records returns the store that package replay uses.
+// Records returns the store that package replay uses. Applications call replay.For instead.
 func (l *Locker) Records() records.Store { return l.records }
 
-// Reservations returns the store that package quota uses. Its type is internal.
+// Reservations returns the internal store of package quota. Applications call quota.For
+// instead.
 func (l *Locker) Reservations() reservations.Store { return l.reservations }
 
-// Runs returns the link between processes that package join uses. Its type is
-// internal. On a quorum, Runs returns nil.
+// Runs returns the internal link between processes that package join uses, or nil on a quorum.
+// Applications call join.For instead.
 func (l *Locker) Runs() runs.Link { return l.runs }
 
-// Logs returns the store that package resume uses. Its type is internal. On a quorum,
-// Logs returns nil.
+// Logs returns the internal store of package resume, or nil on a quorum. Applications call
+// resume.For instead.
 func (l *Locker) Logs() runs.LogStore { return l.logs }
 
 // Close stops the Locker and closes its connections. Call it after http.Server.Shutdown,

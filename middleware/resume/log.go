@@ -15,7 +15,8 @@ import (
 )
 
 // A Log stores event streams for [middleware.WithResume]. Create it with [For]. It is safe for
-// concurrent use, and guards can share it.
+// concurrent use, and guards can share it. Its methods exist for the guard, and applications do
+// not call them.
 type Log struct {
 	config
 	placement
@@ -24,7 +25,10 @@ type Log struct {
 
 type placement = stores.Placement
 
-var _ middleware.Resumer = (*Log)(nil)
+var (
+	_ middleware.Resumer = (*Log)(nil)
+	_ stores.Placed      = (*Log)(nil)
+)
 
 // For returns a Log in the store of l: Redis for redislock and redsynclock, and this process's
 // memory for memlock. Quorums and other Lockers cannot store streams; pass an additional Redis
@@ -47,9 +51,9 @@ func For(l lock.Locker, opts ...Option) (*Log, error) {
 	return &Log{config: c, placement: stores.Shared, store: set.Logs}, nil
 }
 
-// New returns a Log in the Redis of locks. All processes with the same Redis and prefix share
-// the streams. The guard can use locks or another Locker. If locks is nil, the streams stay in
-// this process; see [WithMemory].
+// New is like [For], but accepts only a redislock Locker. All processes with the same Redis and
+// prefix share the streams. The guard can use locks or another Locker. If locks is nil, the
+// streams stay in this process; see [WithMemory].
 //
 // New panics with an error that lists every invalid argument. A quorum is not supported.
 func New(locks *redislock.Locker, opts ...Option) *Log {

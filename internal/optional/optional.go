@@ -1,0 +1,48 @@
+// Package optional names the methods that the guard finds by type assertion. They are not part
+// of the public interfaces, because a released interface cannot gain methods.
+//
+// If a method does not match, the guard silently works without it. Each implementation in this
+// module must therefore have a compile-time assertion.
+package optional
+
+import "time"
+
+// An Unanswerer is an adapter's handler that can leave the response to outer middleware.
+type Unanswerer interface {
+	// Unanswered reports whether the handler has returned without a response.
+	Unanswered() bool
+}
+
+// A Failer is an adapter's handler that can report an error to outer middleware.
+type Failer interface {
+	// Failed reports whether the handler has reported an error.
+	Failed() bool
+}
+
+// A ResumableRun is a middleware.Run that treats the readers of a resume log as clients.
+type ResumableRun interface {
+	// ExtendDetach makes the time limit of a handler without clients count from lastRead.
+	ExtendDetach(lastRead func() time.Time)
+
+	// StopPacing lets the handler write even if all connected clients are stalled.
+	StopPacing()
+}
+
+// A ResponseEnder is a middleware.Spending whose Reserve and Settle can run on another goroutine.
+type ResponseEnder interface {
+	// EndResponse writes what the writer from Begin has held back. Settle then no longer
+	// uses that writer.
+	EndResponse(cause error)
+}
+
+// A Waiver is a middleware.Spending that can drop its charge after Begin.
+type Waiver interface {
+	// Waive makes Settle cancel the reservation.
+	Waive()
+}
+
+// A Coster is a middleware.Spending that counts money.
+type Coster interface {
+	// Cost returns the amount that Settle has charged, in millionths of a currency unit.
+	Cost() int64
+}
