@@ -27,13 +27,13 @@ func ExampleNew() {
 	chats := router.Group("/sessions/:session", auth)
 	chats.POST("/messages", ginlock.New(locks, key, middleware.WithWait(3*time.Second)), func(c *gin.Context) {
 		lease, _ := lock.From(c.Request.Context())
-		c.String(http.StatusOK, "the only one to work on %s", lease.Key())
+		c.String(http.StatusOK, "this request holds %s", lease.Key())
 	})
 
 	w := httptest.NewRecorder()
 	router.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/sessions/s1/messages", nil))
 	fmt.Println(w.Body)
-	// Output: the only one to work on u1:s1
+	// Output: this request holds u1:s1
 }
 
 // Two users of one room can send the same message. WithCaller keeps their responses apart.

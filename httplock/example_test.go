@@ -19,12 +19,12 @@ func ExampleNew() {
 
 	chat := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		lease, _ := lock.From(r.Context())
-		fmt.Fprintf(w, "the only one to work on %s\n", lease.Key())
+		fmt.Fprintf(w, "this request holds %s\n", lease.Key())
 	})
 	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
 	guard := httplock.New(locks, key, middleware.WithWait(3*time.Second))
 
-	// The guard wraps the handler and not the mux: only then is {session} known.
+	// Wrap the handler and not the mux, because the mux sets {session}.
 	mux := http.NewServeMux()
 	mux.Handle("POST /sessions/{session}/messages", guard(chat))
 
@@ -33,7 +33,7 @@ func ExampleNew() {
 	w := httptest.NewRecorder()
 	mux.ServeHTTP(w, r)
 	fmt.Print(w.Body)
-	// Output: the only one to work on u1:s1
+	// Output: this request holds u1:s1
 }
 
 // One Guard serves the guarded route and its stop route.
@@ -47,7 +47,7 @@ func ExampleWrap() {
 	started := make(chan struct{})
 	chat := http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		close(started)
-		<-r.Context().Done() // as a call to a model with this context would return
+		<-r.Context().Done() // A call to a model with this context would return here.
 	})
 	mux := http.NewServeMux()
 	mux.Handle("POST /sessions/{session}/messages", httplock.Wrap(guard)(chat))

@@ -15,22 +15,22 @@ func fromOffice(user, session string) *http.Request {
 	return r
 }
 
-// Keys that are too wide, or that the client can choose, beside one that is
-// right. Ann and Bob work in the same office; Eve would like two answers at
-// once, or Ann to get none.
+// This example compares three wrong keys with a correct one. Ann and Bob work in the same
+// office. Eve tries to block Ann's session.
 func ExampleFunc_incorrect() {
 	for _, c := range []struct {
 		name string
 		key  keyfuncs.Func
 	}{
-		// WRONG: a key for all. Everybody waits for everybody.
+		// WRONG: all users share one lock.
 		{"global", keyfuncs.Const("chat")},
-		// WRONG: Ann waits for Bob, whom she only shares a NAT with. And who
-		// changes networks runs beside himself.
+		// WRONG: Ann waits for Bob, because they share a NAT. A user who changes networks also
+		// gets a second lock.
 		{"address", keyfuncs.RemoteIP()},
-		// WRONG: the client names the session, so Eve blocks Ann by naming hers.
+		// WRONG: the client chooses the session, so Eve can block Ann by sending Ann's session
+		// ID.
 		{"session alone", keyfuncs.Query("session")},
-		// RIGHT: the authenticated user, and what must not run twice.
+		// RIGHT: the authenticated user and the resource.
 		{"user and session", keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.Query("session"))},
 	} {
 		ann, _ := c.key(fromOffice("ann", "s1"))

@@ -13,8 +13,8 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 )
 
-// One request at a time in each session of each user. The handler is wrapped
-// where it is registered with the mux, so that the path value is known.
+// Each session of each user has its own lock. The key function runs inside the route's handler,
+// because the mux sets the path value.
 func ExampleJoin() {
 	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
 
@@ -28,7 +28,7 @@ func ExampleJoin() {
 	mux.ServeHTTP(httptest.NewRecorder(), r)
 
 	r = httptest.NewRequest("POST", "/sessions/c/messages", nil)
-	r.Header.Set("X-User-ID", "a:b") // cannot pass for user "a" with session "b:c"
+	r.Header.Set("X-User-ID", "a:b") // does not collide with user "a" and session "b:c"
 	mux.ServeHTTP(httptest.NewRecorder(), r)
 
 	// Output:
@@ -36,8 +36,8 @@ func ExampleJoin() {
 	// a%3Ab:c <nil>
 }
 
-// Signed-in users by their id, programs by their token, and each told apart
-// from the other: no token can be made that passes for a user.
+// Users are identified by their ID, and programs by their token. The namespaces prevent a token
+// from colliding with a user ID.
 func ExampleFirstOf() {
 	key := keyfuncs.FirstOf(
 		keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Header("X-User-ID")),
@@ -60,8 +60,7 @@ func ExampleFirstOf() {
 	// user:u1 <nil>
 }
 
-// The order that must not be paid for twice at once is named in the body,
-// which the handler still reads from its first byte.
+// The key comes from the JSON body. The handler can still read the whole body.
 func ExampleJSON() {
 	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.JSON("order.id"))
 
@@ -78,7 +77,7 @@ func ExampleJSON() {
 	}
 	pay(`{"order": {"id": 42}}`)
 	pay(`{"order": {}}`)
-	pay(`{"order": {"id": 42, "id": 43}}`) // which one would the handler take?
+	pay(`{"order": {"id": 42, "id": 43}}`) // ambiguous
 
 	// Output:
 	// u1:42 {"order": {"id": 42}}
@@ -86,12 +85,12 @@ func ExampleJSON() {
 	// keyfuncs: JSON "order.id": malformed: a key is given more than once
 }
 
-// A sign-up has no user yet. Its two proxies append to X-Forwarded-For; what
-// the client has sent there itself is to the left of that, and does not count.
+// A sign-up has no user, so the key is the client's address. Two trusted proxies append to
+// X-Forwarded-For. The entries that the client has sent are further left, and are ignored.
 func ExampleRemoteIP() {
 	signUp := keyfuncs.Join(
 		keyfuncs.Const("sign-up"),
-		keyfuncs.RemoteIP(netip.MustParsePrefix("10.1.0.0/24")), // our proxies, and nobody else
+		keyfuncs.RemoteIP(netip.MustParsePrefix("10.1.0.0/24")), // only our own proxies
 	)
 
 	r := httptest.NewRequest("POST", "/sign-up", nil)
@@ -109,15 +108,14 @@ func ExampleRemoteIP() {
 
 type userKey struct{}
 
-// The user as an authenticating handler, earlier in the chain, has found it.
-// Any function with the signature will do.
+// A custom Func reads the user that authentication middleware has stored in the context.
 func ExampleFunc() {
 	user := func(r *http.Request) (string, error) {
 		id, ok := r.Context().Value(userKey{}).(string)
 		if !ok {
 			return "", &keyfuncs.Error{Source: "user", Err: keyfuncs.ErrMissing, Detail: "sign in first"}
 		}
-		return strings.ToLower(id), nil // our users are the same in any case
+		return strings.ToLower(id), nil // our user IDs are case-insensitive
 	}
 	key := keyfuncs.Join(user, keyfuncs.Query("cart"))
 

@@ -1,8 +1,14 @@
-// Package middleware guards HTTP handlers with a lock. A [Guard] derives a key from
-// each request, holds that key while the handler runs, and always releases it.
-// Packages httplock and ginlock adapt a Guard to net/http and gin, so most programs
-// use only the options of this package. Package preset combines these options for
-// chats and payments. The manual starts at docs/reference/guard.md.
+// Package middleware guards HTTP handlers with a lock. A [Guard] derives a key from each
+// request, holds that key while the handler runs, and always releases it.
+//
+// For a chat, a payment or a webhook, start with package
+// [github.com/reqlock/reqlock/middleware/preset], which builds a complete Guard. For other
+// routes, pass the options of this package to httplock.New or ginlock.New. The manual starts at
+// docs/reference/guard.md.
+//
+// [Sharer], [Recorder], [Budget] and [Resumer] connect the guard to packages join, replay,
+// quota and resume. Applications create them with the For function of those packages, and need
+// neither their methods nor the types and errors that those methods use.
 //
 // # Stages of a request
 //
@@ -30,11 +36,12 @@
 //
 // # Placement
 //
-//   - The guard MUST wrap the matched handler, not the router, if the key uses a
-//     path value.
-//   - It SHOULD guard individual routes. Otherwise requests that only read also wait
-//     for the lock, or interrupt its holder. A route that calls [Guard.Interrupt]
-//     MUST NOT be guarded.
+//   - If the key uses a path value, the guard MUST run after the router has matched
+//     the request. With gin, that includes router.Use. With a ServeMux, wrap the
+//     route's handler and not the mux.
+//   - One guard can cover several routes, but it SHOULD NOT cover routes that only
+//     read, because those requests would wait for the lock or interrupt its holder.
+//     A route that calls [Guard.Stop] or [Guard.Interrupt] MUST NOT be guarded.
 //   - It MUST come after authentication if the key names the user.
 //   - It SHOULD come before middleware that reads the body without restoring it.
 //   - Nested guards with different keys MUST have the same order on every route.
@@ -54,15 +61,21 @@
 //
 // # Outages
 //
-// If the Locker is unavailable, requests get 503 and never 429. [WithFallback] keeps
-// them running. Handlers in different processes can then overlap, also shortly before
-// and after the outage, unless the processes share the fallback.
+// If the Locker is unavailable, requests get 503 and never 429. A 503 does not always mean an
+// outage: the guard also sends it for a lost lease, and when concurrent requests have filled
+// [WithBodyMemory] or [WithResponseMemory].
+//
+// [WithFallback] keeps requests running during an outage. Handlers in different processes can
+// then overlap, also shortly before and after the outage, unless the processes share the
+// fallback.
 //
 // # Limits
 //
-// The guard cannot force a handler to stop. A handler that ignores its context keeps
-// the key until it returns. A lease can be lost while the handler runs, so a write
-// that must never happen twice also needs the fence; see package lock. On an HTTP/1.0
-// connection that cannot be hijacked, an aborted response without a Content-Length
-// looks complete.
+// The guard cannot force a handler to stop. A handler that ignores its context keeps the key
+// until it returns. On an HTTP/1.0 connection that cannot be hijacked, an aborted response
+// without a Content-Length looks complete.
+//
+// A lease can be lost while the handler runs. To reject the writes of such a handler, either
+// check the fence in your database (see package lock), or use pglock and call replay.Save in
+// the transaction. The second way needs no fence column.
 package middleware

@@ -14,8 +14,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
-// An HTML page for some denials, and the default for all others. Retry-After
-// and the other headers are set already.
+// This DenyFunc writes an HTML page for some denials, and the default response for all others.
+// The guard has already set Retry-After and the other headers.
 func ExampleWithDeny() {
 	deny := func(w http.ResponseWriter, r *http.Request, d middleware.Denial) {
 		if d.Reason != middleware.Busy {
@@ -29,7 +29,7 @@ func ExampleWithDeny() {
 	locks := memlock.New()
 	guard := httplock.New(locks, user, middleware.WithWait(0), middleware.WithDeny(deny))
 
-	lease, err := locks.Acquire(context.Background(), "u1", lock.Options{}) // somebody is at it
+	lease, err := locks.Acquire(context.Background(), "u1", lock.Options{}) // Another request holds the key.
 	if err != nil {
 		panic(err)
 	}
@@ -42,7 +42,7 @@ func ExampleWithDeny() {
 	// Output: 429 1 <p>Still working on your last message.
 }
 
-// The clients of OpenAI's API find errors in the shape that they know.
+// OpenAIErrors writes denials in the format that OpenAI's SDKs expect.
 func ExampleOpenAIErrors() {
 	guard := httplock.New(memlock.New(), user, middleware.WithDeny(middleware.OpenAIErrors))
 	w := httptest.NewRecorder()
@@ -51,11 +51,11 @@ func ExampleOpenAIErrors() {
 	// Output: 400 {"error":{"message":"header \"X-User-ID\": missing","type":"invalid_request_error","param":null,"code":"no_key"}}
 }
 
-// While Redis is away, this process takes turns by itself.
+// While Redis is unavailable, the fallback still orders the requests of this process.
 func ExampleWithFallback() {
-	locks := away{}        // a redislock, say
-	local := memlock.New() // one for all guards on locks
-	key := keyfuncs.Path   // and a key of yours
+	locks := away{}        // represents a Redis Locker during an outage
+	local := memlock.New() // shared by all guards that use locks
+	key := keyfuncs.Path   // or any other key function
 	fenced := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		lease, _ := lock.From(r.Context())
 		fmt.Println("runs, with a fence:", lease.Fence() > 0)
@@ -69,7 +69,7 @@ func ExampleWithFallback() {
 	// Output: runs, with a fence: true
 }
 
-// away is a Locker that cannot be asked.
+// away is a Locker whose backend is always unavailable.
 type away struct{}
 
 func (away) Acquire(context.Context, string, lock.Options) (lock.Lease, error) {
@@ -79,13 +79,13 @@ func (away) Interrupt(context.Context, string) (bool, error) { return false, loc
 
 type accountKey struct{}
 
-// A user that authentication has put into the context tells requests apart only where the
-// key or the fingerprint has it. This one adds it to the default.
+// The default fingerprint cannot see a user that is only in the request's context. This
+// function adds that user to the default.
 func ExampleWithFingerprint() {
 	account := func(r *http.Request) (string, error) {
 		name, _ := r.Context().Value(accountKey{}).(string)
 		if name == "" {
-			return "", keyfuncs.ErrMissing // answered with 400; another error with 500
+			return "", keyfuncs.ErrMissing // The client gets 400. Other errors cause 500.
 		}
 		return name, nil
 	}

@@ -29,9 +29,11 @@ type Guard struct {
 	outages   outage.Tracker
 }
 
-// NewGuard returns a Guard that derives a key from each request and locks it in
-// locks. Use one Guard per route, because a Guard estimates Retry-After from the
-// duration of its handlers.
+// NewGuard returns a Guard that derives a key from each request and locks it in locks. Guards
+// that share a Locker also share its keys.
+//
+// One Guard can serve any number of routes. It estimates Retry-After from the mean duration of
+// all its handlers, so give a much slower or faster route its own Guard.
 //
 // The error lists every problem with the arguments, one per line.
 func NewGuard(locks lock.Locker, key keyfuncs.Func, opts ...Option) (*Guard, error) {

@@ -20,7 +20,7 @@ const (
 	KeyFailed    Reason = "key_failed"     // 500: the key function failed
 	Failed       Reason = "failed"         // 500: the request joined another one, whose handler panicked
 	Lost         Reason = "lost"           // 503: the lease was lost while the handler ran
-	Unavailable  Reason = "unavailable"    // 503: the Locker's backend is unavailable
+	Unavailable  Reason = "unavailable"    // 503: a store is unavailable, or the memory for bodies or responses is full
 	MaxHold      Reason = "max_hold"       // 504: the handler ran longer than WithMaxHold
 )
 

@@ -4,6 +4,8 @@
 //	…
 //	guard := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user))
 //
+// For a chat, preset.Chat creates the Sharer together with the rest of the guard.
+//
 // The first request, the leader, acquires the key and runs the handler. Equal requests that
 // arrive in the meantime are followers. They receive the response from its first byte, and then
 // as the handler flushes it. [Duplicates] describes equality, waiting times and failures.
@@ -46,7 +48,7 @@
 //
 // A process counts as dead after one TTL of silence. For a leader whose Redis connection has
 // closed, a third of the TTL is enough. A dead leader may have done its work, so work that must
-// never happen twice also needs a fence or package replay.
+// never happen twice also needs package replay.
 //
 // [Duplicates]: https://github.com/reqlock/reqlock/blob/main/docs/reference/duplicates.md
 package join

@@ -23,9 +23,9 @@
 //
 // A lease expires, because its holder can crash. A paused process, a clock jump or a failover
 // that loses a write can therefore let two holders overlap. [Lease.Fence] increases with every
-// lease of a key, so a database that stores the fence can reject the older holder. A
-// transaction that calls replay.Save needs no fence column, because Save makes an equivalent
-// check for that request. See [Guarantees].
+// lease of a key, so a database that stores the fence can reject the older holder. With pglock,
+// a transaction that calls replay.Save needs no fence column, because Save checks the lock
+// inside the transaction. See [Guarantees].
 //
 // [Lockers]: https://github.com/reqlock/reqlock/blob/main/docs/reference/lockers.md
 // [Guarantees]: https://github.com/reqlock/reqlock/blob/main/docs/reference/guarantees.md

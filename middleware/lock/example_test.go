@@ -10,7 +10,7 @@ import (
 
 func ExampleAcquireAll() {
 	ctx := context.Background()
-	locks := memlock.New() // or a redislock
+	locks := memlock.New() // or any other Locker
 	leases, err := lock.AcquireAll(ctx, locks, []string{"account:9", "account:4"}, lock.Options{})
 	if err != nil {
 		fmt.Println(err)
@@ -20,7 +20,7 @@ func ExampleAcquireAll() {
 		defer l.Release(ctx)
 		fmt.Println(l.Key())
 	}
-	work := leases[len(leases)-1].Context() // ends when any of them does
+	work := leases[len(leases)-1].Context() // cancelled when any of the leases ends
 	fmt.Println(work.Err())
 	// Output:
 	// account:4

@@ -1,6 +1,7 @@
-// Package redislock provides a [lock.Locker] that queues waiters in Redis and serves
-// them in arrival order. It works on a single server, with Sentinel, on a Cluster and
-// on a quorum of masters. It is also the store of packages join, replay and quota.
+// Package redislock provides a [lock.Locker] that queues waiters in Redis and serves them in
+// arrival order. It works on a single server, with Sentinel and on a Cluster ([New]), and on a
+// quorum of masters ([NewQuorum]). The presets and the For constructors of join, replay, resume
+// and quota also use the Locker as their store.
 //
 //	rdb := redis.NewClient(&redis.Options{Addr: "localhost:6379"})
 //	locks, err := redislock.New(rdb)

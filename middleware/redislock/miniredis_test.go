@@ -21,16 +21,16 @@ import (
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
-// A guarded handler is tested without a redis-server. The test moves the clock: a
-// pod has died while it held the key, and the TTL frees it.
+// This example tests a guarded handler without a redis-server. A pod dies while it holds the
+// key, and the test advances the clock until the TTL frees the key.
 //
-// Both calls are needed: by itself miniredis expires nothing, and its FastForward
-// moves the TTLs only, while the scripts also go by TIME. A Locker renews by real
-// time, so a clock that is moved by a TTL takes the leases of those that live, too.
+// Use ClockTTL and SetTime instead of FastForward, because the scripts also read TIME. A Locker
+// renews its leases in real time, so advancing the clock by a TTL also ends the leases of live
+// pods.
 func Example_miniredis() {
 	server, now := miniredis.NewMiniRedis(), time.Now()
-	server.ClockTTL(true) // TTLs go by the clock of TIME,
-	server.SetTime(now)   // which stands still until it is set again
+	server.ClockTTL(true) // Keys expire by the clock that TIME reads.
+	server.SetTime(now)   // That clock stops until the next SetTime.
 	if err := server.Start(); err != nil {
 		fmt.Println(err)
 		return

@@ -1,6 +1,15 @@
 // Package redsynclock is a [lock.Locker] on redsync mutexes. It works with a
 // single Redis server, Sentinel, a Cluster, or a quorum of independent masters.
 //
+//	locks, err := redsynclock.New(redis.NewClient(&redis.Options{Addr: "localhost:6379"}))
+//	if err != nil {
+//		return err
+//	}
+//	defer locks.Close()
+//
+// The presets and the For constructors of replay, resume and quota also use the
+// Locker as their store.
+//
 // The name of a key's mutex is the prefix followed by the key, so the Locker
 // and plain redsync code exclude each other. It does not exclude package
 // redislock: all processes of a service must use the same kind of Locker.

@@ -7,6 +7,8 @@
 //	mux.Handle("POST /chats/{chat}", httplock.Wrap(guard)(chat))
 //	mux.HandleFunc("GET /chats/{chat}/stream", guard.Resume)
 //
+// For a chat, preset.Chat creates the Log together with the rest of the guard.
+//
 // The handler is an ordinary SSE handler. The guard gives each event an ID and copies the events
 // to a log in the background. The handler continues after its client has disconnected, and any
 // process can serve the log. If the log fails, the connected client still gets its response.

@@ -2,6 +2,12 @@
 // confirms every grant and renewal, so a failover cannot give a key to two
 // holders or lower a fence.
 //
+//	locks, err := zklock.New([]string{"zk1:2181", "zk2:2181", "zk3:2181"})
+//	if err != nil {
+//		return err
+//	}
+//	defer locks.Close()
+//
 // A lock is an ephemeral sequential node. The callers of one process queue in
 // order of arrival. Only the first caller has a node, and it watches only the
 // preceding node. A [lock.SameError] only names callers of this process.

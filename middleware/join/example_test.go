@@ -1,0 +1,58 @@
+package join_test
+
+import (
+	"fmt"
+	"io"
+	"log"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+
+	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/memlock"
+)
+
+// A user sends a message twice. The handler runs once, and both requests get its whole response.
+func ExampleFor() {
+	locks := memlock.New() // With redislock, requests also join across processes.
+	sharer, err := join.For(locks)
+	if err != nil {
+		log.Fatal(err)
+	}
+	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
+	guard := httplock.New(locks, user, middleware.WithJoin(sharer), middleware.WithCaller(user))
+
+	finish := make(chan struct{})
+	server := httptest.NewServer(guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Println("the handler runs")
+		fmt.Fprint(w, "Hello, ")
+		_ = http.NewResponseController(w).Flush()
+		<-finish
+		fmt.Fprint(w, "Ann")
+	})))
+	defer server.Close()
+
+	send := func() *http.Response { // returns when the header has arrived
+		r, _ := http.NewRequest(http.MethodPost, server.URL, strings.NewReader("Hi"))
+		r.Header.Set("X-User-ID", "ann")
+		res, err := server.Client().Do(r)
+		if err != nil {
+			log.Fatal(err)
+		}
+		return res
+	}
+	responses := []*http.Response{send(), send()}
+	close(finish)
+	for _, res := range responses {
+		body, _ := io.ReadAll(res.Body)
+		res.Body.Close()
+		fmt.Printf("%s: %s\n", res.Header.Get(middleware.RoleHeader), body)
+	}
+	// Output:
+	// the handler runs
+	// leader: Hello, Ann
+	// joined: Hello, Ann
+}

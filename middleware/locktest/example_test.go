@@ -1,0 +1,18 @@
+package locktest_test
+
+import (
+	"testing"
+
+	"github.com/reqlock/reqlock/middleware/locktest"
+	"github.com/reqlock/reqlock/middleware/memlock"
+)
+
+// Run needs a *testing.T, so use this function as the body of a test.
+func ExampleRun() {
+	_ = func(t *testing.T) {
+		locktest.Run(t, func(t *testing.T) locktest.Fixture {
+			// For a Locker with a backend, also set Peer, Lose, Break and Heal.
+			return locktest.Fixture{Locker: memlock.New()}
+		})
+	}
+}

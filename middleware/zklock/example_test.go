@@ -1,0 +1,27 @@
+package zklock_test
+
+import (
+	"fmt"
+	"log"
+	"net/http"
+
+	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware/zklock"
+)
+
+// This service needs a ZooKeeper on localhost. In production, list all servers of the ensemble.
+func ExampleNew() {
+	locks, err := zklock.New([]string{"localhost:2181"}, zklock.WithRoot("/shop"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer locks.Close()
+
+	guard := httplock.New(locks, keyfuncs.PathValue("order"))
+	mux := http.NewServeMux()
+	mux.Handle("POST /orders/{order}/pay", guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		fmt.Fprintln(w, "paid", r.PathValue("order"))
+	})))
+	log.Print(http.ListenAndServe("localhost:8080", mux))
+}
