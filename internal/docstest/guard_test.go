@@ -25,10 +25,9 @@ import (
 
 // This file holds the code of docs/reference/guard.md, docs/reference/interrupting.md and docs/operation/deployment.md.
 
-var _ = []any{guardTimeouts, guardObserver, guardTwoKeys, interruptOlder, interruptLastEvent, extendWriteDeadline}
+var _ = []any{guardTimeouts, guardObserver, interruptOlder, interruptLastEvent}
 
 func guardTimeouts(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
-	// import "github.com/reqlock/reqlock/middleware"
 	guard := httplock.New(locks, key,
 		middleware.WithWait(10*time.Second),
 		middleware.WithMaxHold(2*time.Minute))
@@ -36,7 +35,6 @@ func guardTimeouts(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http
 }
 
 func guardObserver(locks lock.Locker, key keyfuncs.Func, countDenial func(string)) func(http.Handler) http.Handler {
-	// import "github.com/reqlock/reqlock/middleware/lock"
 	log := lock.LogTo(nil)
 	observe := func(ctx context.Context, e lock.Event) {
 		if d, ok := e.(lock.Denied); ok {
@@ -46,18 +44,6 @@ func guardObserver(locks lock.Locker, key keyfuncs.Func, countDenial func(string
 	}
 	guard := httplock.New(locks, key, middleware.WithObserver(observe))
 	return guard
-}
-
-func guardTwoKeys(ctx context.Context, locks lock.Locker, from, to string, transfer func(context.Context, string, string) error) error {
-	leases, err := lock.AcquireAll(ctx, locks, []string{from, to}, lock.Options{Wait: time.Second})
-	if err != nil {
-		return err
-	}
-	for _, l := range leases {
-		defer l.Release(ctx)
-	}
-	// The last lease's context is cancelled when any of the leases ends.
-	return transfer(leases[len(leases)-1].Context(), from, to)
 }
 
 func interruptOlder(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
@@ -70,21 +56,6 @@ func interruptLastEvent(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, "event: stopped\ndata: {}\n\n")
 		_ = http.NewResponseController(w).Flush()
 	}
-}
-
-func _(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func, chat http.HandlerFunc) error {
-	g, err := middleware.NewGuard(locks, key, middleware.WithInterrupt(5*time.Second))
-	if err != nil {
-		return err
-	}
-	mux.Handle("POST /sessions/{session}/messages", httplock.Wrap(g)(chat))
-	mux.HandleFunc("POST /sessions/{session}/stop", g.Stop) // in gin: ginlock.Stop(g)
-	return nil
-}
-
-func extendWriteDeadline(w http.ResponseWriter) error {
-	err := http.NewResponseController(w).SetWriteDeadline(time.Now().Add(2 * time.Minute))
-	return err
 }
 
 func shutDownPod(srv *http.Server, locks *redislock.Locker, rdb *redis.Client) error {

@@ -22,7 +22,6 @@ import (
 func TestMetricsSetUp(t *testing.T) {
 	rdb, mux, pay, log := redistest.Start(t).Client(), http.NewServeMux(), http.NotFoundHandler(), t
 
-	// import "github.com/reqlock/reqlock/middleware/metrics"
 	m := metrics.New()
 	prometheus.MustRegister(m)
 	observe := m.Observer(nil) // nil keeps the default log
@@ -36,7 +35,6 @@ func TestMetricsSetUp(t *testing.T) {
 	mux.Handle("POST /orders/{id}/pay", guard(pay))
 	mux.Handle("GET /metrics", promhttp.Handler())
 
-	// import "github.com/reqlock/reqlock/middleware/tracing"
 	traced := httplock.New(locks, keyfuncs.Path, middleware.WithObserver(tracing.Observer(observe)))
 
 	defer prometheus.Unregister(m)

@@ -12,7 +12,6 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
-	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
 // These functions compile the code in docs/operation/redis.md, docs/operation/outages.md and docs/reference/guarantees.md.
@@ -29,29 +28,10 @@ func _() []redis.UniversalClient {
 	return []redis.UniversalClient{single, sentinel, cluster}
 }
 
-func _() (lock.Locker, error) {
-	locks, err := redislock.NewQuorum([]redis.UniversalClient{
-		redis.NewClient(&redis.Options{Addr: "m1:6379"}),
-		redis.NewClient(&redis.Options{Addr: "m2:6379"}),
-		redis.NewClient(&redis.Options{Addr: "m3:6379"}),
-	})
-	return locks, err
-}
-
 func _(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
 	local := memlock.New() // share it between all guards of a Locker
 	guard := httplock.New(locks, key, middleware.WithFallback(local))
 	return guard
-}
-
-func _(rdb *redis.Client) (lock.Locker, error) {
-	locks, err := redislock.New(rdb, redislock.WithRestartGrace(0))
-	return locks, err
-}
-
-func _(rdb *redis.Client) (lock.Locker, error) {
-	locks, err := redislock.New(rdb, redislock.WithSingleShard())
-	return locks, err
 }
 
 func _(db *sql.DB, r *http.Request) (sql.Result, error) {
