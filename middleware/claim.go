@@ -1,13 +1,11 @@
 package middleware
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"time"
 
 	"github.com/reqlock/reqlock/internal/degrade"
-	"github.com/reqlock/reqlock/internal/pending"
+	"github.com/reqlock/reqlock/internal/operation"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -28,8 +26,7 @@ func (req *request) claimRecord() (out outcome, done bool) {
 	}
 	err := context.Cause(req.ctx)
 	if err == nil {
-		// Claims are ordered by fence. If the Locker has no fences, the clock has the same scale.
-		fence := cmp.Or(req.holder().lease.Fence(), uint64(time.Now().UnixMicro()))
+		fence := operation.Fence(req.holder().lease)
 		req.claim, err = req.guard.recorder.Claim(req.w, req.r.WithContext(req.ctx), req.entry.Entry, fence)
 	}
 	if req.claim != nil {
@@ -62,7 +59,7 @@ func (req *request) store(out *outcome) {
 	if req.claim.End(context.WithoutCancel(req.ctx), req.cause) {
 		out.partial = true
 	}
-	if claim, ok := req.claim.(interface{ Pending() *pending.Signal }); ok && req.entry.Keyed {
+	if claim, ok := req.claim.(operation.PendingClaim); ok && req.entry.Keyed {
 		req.holder().pendingRecord.Store(claim.Pending())
 	}
 	if req.outer != nil && req.entry.detach > 0 && req.cause == context.Canceled {

@@ -61,9 +61,7 @@ func (req *request) handlerContext() context.Context {
 	if e := req.entry; e != nil && e.Keyed {
 		ctx = operation.NewContext(ctx, records.ID{Key: e.Key, Name: e.Name})
 	}
-	rec, ok := req.guard.recorder.(interface {
-		HandlerContext(context.Context, *http.Request, Claim) context.Context
-	})
+	rec, ok := req.guard.recorder.(operation.ContextRecorder[Claim])
 	if !ok || req.recordedByOuter() {
 		return ctx
 	}

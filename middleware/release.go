@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/operation"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -48,28 +49,16 @@ func releaseInOutage(ctx context.Context, lease lock.Lease) error {
 	}
 }
 
-// maxPendingHold limits the time for which a key stays held for a pending record. Without a
-// limit, an outage of only the record store would also block the requests that need no record.
-const maxPendingHold = 30 * time.Second
-
 // releaseAfterStore releases the lease. If the record is still being written in the background,
-// the release follows that write. Otherwise a retry would find a claim without a holder, and
-// would be rejected as OutcomeUnknown.
+// the release follows that write.
 func (req *request) releaseAfterStore(ctx context.Context) error {
-	lease, stored := req.lease, req.scope.pendingRecord.Load()
-	if stored == nil {
-		return lease.Release(ctx)
-	}
-	if paired, ok := lease.(*pairedLease); ok {
+	stored := req.scope.pendingRecord.Load()
+	if paired, ok := req.lease.(*pairedLease); ok && stored != nil {
 		paired.releaseSecondary(ctx) // the fallback must serve the key during the outage
 	}
-	limit := time.AfterFunc(maxPendingHold, stored.Fire)
-	release := func() error {
-		limit.Stop()
-		return lease.Release(ctx)
+	later, err := operation.ReleaseAfter(ctx, req.lease, stored)
+	if later {
+		return errReleasePending
 	}
-	if !stored.Then(func() { _ = release() }) { // after a failure, the TTL frees the key
-		return release()
-	}
-	return errReleasePending
+	return err
 }

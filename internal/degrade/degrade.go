@@ -22,6 +22,7 @@ const (
 	Replay Feature = "replay"
 	Resume Feature = "resume"
 	Quota  Feature = "quota"
+	Once   Feature = "once"
 )
 
 // A Problem is one reason why a feature does not work. Declare it in a variable next to the

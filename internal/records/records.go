@@ -6,3 +6,6 @@ import "github.com/reqlock/reqlock/middleware/records"
 
 // A Store is interchangeable with the public [records.Store].
 type Store interface{ records.Store }
+
+// A Reclaimer is the public [records.Reclaimer], for a file that imports this package.
+type Reclaimer = records.Reclaimer

@@ -9,9 +9,9 @@ import (
 
 // LogTo returns an Observer that writes events to log. If log is nil, it uses [slog.Default].
 //
-// [Lost], [Expired], [Overran], [BackendFailed], [KeptBack], [Degraded], [FallbackBegan] and
-// failures of a key or quota function are warnings. [BackendRecovered] and [FallbackEnded]
-// have level Info. All other events have level Debug.
+// [Lost], [Expired], [Overran], [BackendFailed], [KeptBack], [Degraded], [FallbackBegan],
+// failures of a key or quota function, and the denials outcome_unknown and cut_short are warnings.
+// [BackendRecovered] and [FallbackEnded] have level Info. All other events have level Debug.
 //
 // Keys can identify users and are not masked. Keys, subjects and routes are cut after 256
 // bytes, and errors after 2 KiB.
@@ -74,7 +74,7 @@ func levelOf(e Event) slog.Level {
 	case FallbackEnded, BackendRecovered:
 		return slog.LevelInfo
 	case Denied:
-		if e.Reason == "key_failed" || e.Reason == "quota_failed" {
+		if e.Reason == "key_failed" || e.Reason == "quota_failed" || e.Reason == "outcome_unknown" || e.Reason == "cut_short" {
 			return slog.LevelWarn
 		}
 	}

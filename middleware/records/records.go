@@ -1,6 +1,7 @@
-// Package records defines the contract between package replay and its storage.
-// To keep responses in another database, implement [Store], check it with package
-// recordstest, and pass it to replay.NewWithStore.
+// Package records defines the contract between packages replay and once and their storage.
+// Applications need it only for the [State] of a repair. The rest is for authors of stores: to
+// keep responses in another database, implement [Store], check it with package recordstest, and
+// pass it to replay.NewWithStore.
 //
 // A record starts as a claim, which marks a running handler. The owner of the claim
 // then either writes the result or drops the claim:
@@ -48,13 +49,22 @@ type Store interface {
 	Drop(ctx context.Context, id ID, fence uint64) error
 }
 
+// A Reclaimer is a [Store] that can also repair a written record, such as that of a handler which
+// panicked. The interface is optional. All stores of this module implement it.
+type Reclaimer interface {
+	Store
+
+	// Reclaim is like Claim, but also stores c if the record is written and has the data c.Data.
+	Reclaim(ctx context.Context, id ID, c Claim) (*Record, error)
+}
+
 // An ID identifies a record. Both fields are case-sensitive.
 type ID struct {
 	Key  string // lock key of the request: any bytes, of any length
 	Name string // name within the key: letters, digits, "-" and "_"
 }
 
-// A Record is a claim or a written result. A written record never changes.
+// A Record is a claim or a written result. Only [Reclaimer.Reclaim] changes a written record.
 type Record struct {
 	Fence uint64 // fence of the claim, or 0 if the record is written
 	Data  string // opaque bytes, not necessarily UTF-8

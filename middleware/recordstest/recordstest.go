@@ -4,7 +4,8 @@
 //		recordstest.Run(t, func(t *testing.T) records.Store { return openStore(t) })
 //	}
 //
-// The suite does not simulate outages.
+// The suite also checks [records.Reclaimer] if the Store implements it. It does not simulate
+// outages. Applications that use a store of this module do not need this package.
 package recordstest
 
 import (
@@ -25,7 +26,7 @@ import (
 // open must register its clean-up with t.Cleanup. The Store does not have to be empty.
 func Run(t *testing.T, open func(t *testing.T) records.Store) { run(t, open, false) }
 
-// RunQuorum is like [Run] for a Store that singleServer by majority. It allows all
+// RunQuorum is like [Run] for a Store that decides by majority. It allows all
 // concurrent claims to fail, because their votes can be split.
 func RunQuorum(t *testing.T, open func(t *testing.T) records.Store) { run(t, open, true) }
 
@@ -59,6 +60,7 @@ var obligations = []obligation{
 	{"WriteWithoutClaim", writeWithoutClaim, false},
 	{"OwnerDrops", ownerDrops, false},
 	{"DropChecksFence", dropChecksFence, false},
+	{"Reclaim", reclaim, false},
 	{"RecordExpires", recordExpires, false},
 	{"WriteSetsLifetime", writeSetsLifetime, false},
 	{"BinaryData", binaryData, false},
@@ -203,6 +205,29 @@ func dropChecksFence(t testing.TB, s subject) {
 	s.drop(t, 8)
 	s.drop(t, 70)
 	s.has(t, 7, "claim")
+}
+
+func reclaim(t testing.TB, s subject) {
+	store, ok := s.Store.(records.Reclaimer)
+	if !ok {
+		return
+	}
+	reclaim := func(fence uint64, data string) *records.Record {
+		r, err := store.Reclaim(t.Context(), s.id, records.Claim{Fence: fence, Data: data, Keep: keep, Over: true})
+		require.NoError(t, err)
+		return r
+	}
+	const failed = "7 \x00failed"
+	s.write(t, 7, failed, true)
+	requireRecord(t, reclaim(8, "\x00failed"), 0, failed)
+	for _, fence := range []uint64{9, 9, 10} {
+		require.Nil(t, reclaim(fence, failed))
+		s.has(t, fence, failed)
+	}
+	requireRecord(t, reclaim(9, failed), 10, failed)
+	s.write(t, 7, failed, false)
+	s.write(t, 10, "repaired", true)
+	s.has(t, 0, "repaired")
 }
 
 func recordExpires(t testing.TB, s subject) {

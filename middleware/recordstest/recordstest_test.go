@@ -95,6 +95,15 @@ func (s *toy) Claim(_ context.Context, id records.ID, c records.Claim) (*records
 	return nil, nil
 }
 
+func (s *toy) Reclaim(ctx context.Context, id records.ID, c records.Claim) (*records.Record, error) {
+	s.mu.Lock()
+	if r := s.find(id); r != nil && r.Fence == 0 && (r.Data == c.Data || s.has("reclaims any record")) {
+		delete(s.all, s.name(id))
+	}
+	s.mu.Unlock()
+	return s.Claim(ctx, id, c)
+}
+
 func (s *toy) leave() {
 	if s.claiming--; s.claiming == 0 {
 		s.peak = 0
@@ -154,6 +163,7 @@ func TestSuiteFindsFaults(t *testing.T) {
 		"writes claims only":       "WriteWithoutClaim",
 		"drops nothing":            "OwnerDrops",
 		"drops any claim":          "DropChecksFence",
+		"reclaims any record":      "Reclaim",
 		"keeps for ever":           "RecordExpires",
 		"ends at a zero byte":      "BinaryData",
 		"mixes keys":               "DistinctIDs",

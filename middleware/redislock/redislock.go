@@ -45,7 +45,7 @@ type storeProvider = stores.Provider
 
 // A recordStore owns the Locker's queue of failed writes, which the quota store shares.
 type recordStore struct {
-	records.Store
+	records.Reclaimer
 	pending.Owner
 }
 
@@ -91,7 +91,7 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 	} else {
 		router = route.NewSingle(env, single)
 	}
-	store := &recordStore{Store: recordstore.New(router)}
+	store := &recordStore{Reclaimer: recordstore.New(router)}
 	l := &Locker{
 		locks:        mutex.New(router, c.handoff),
 		records:      store,
@@ -123,7 +123,7 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 	}
 	env, cancel := c.newEnv()
 	quorum := route.NewQuorum(env, masters)
-	store := &recordStore{Store: recordstore.NewQuorum(quorum)}
+	store := &recordStore{Reclaimer: recordstore.NewQuorum(quorum)}
 	l := &Locker{
 		locks:        mutex.NewQuorum(quorum, c.handoff),
 		records:      store,

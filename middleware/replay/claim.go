@@ -6,33 +6,27 @@ import (
 	"fmt"
 	"net/http"
 	"sync/atomic"
-	"time"
 
 	"github.com/reqlock/reqlock/internal/blocks"
 	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/memlimit"
 	"github.com/reqlock/reqlock/internal/modelapi"
-	"github.com/reqlock/reqlock/internal/pending"
+	"github.com/reqlock/reqlock/internal/operation"
 	"github.com/reqlock/reqlock/internal/transcript"
 	"github.com/reqlock/reqlock/middleware"
 )
 
-// A claim is a request whose handler runs. It is a [middleware.Claim].
+// A claim records the response of a running handler. It implements [middleware.Claim].
 type claim struct {
+	operation.Claim
 	of     *Recorder
 	entry  middleware.Entry
-	fence  uint64
 	method string
 	tee    *transcript.Tee
 	memory memlimit.Hold
 	tap    *modelapi.Tap
 
-	saveCalled atomic.Bool
-	stored     *pending.Signal // nil unless a write continues in the background
-}
-
-func (c *claim) data() string {
-	return c.encode(&record{work: c.entry.Work, state: claimed})
+	savedStatus atomic.Pointer[int] // status in the latest call of Save, or nil
 }
 
 func (c *claim) encode(r *record) string {
@@ -41,16 +35,6 @@ func (c *claim) encode(r *record) string {
 	}
 	return r.encode()
 }
-
-func (c *claim) keep() time.Duration {
-	if c.entry.Keyed {
-		return c.of.keep
-	}
-	return c.of.unkeyed
-}
-
-// repeatable reports whether the handler may run again if its outcome is unknown.
-func (c *claim) repeatable() bool { return c.of.repeatable || !c.entry.Keyed }
 
 // Writer implements [middleware.Claim].
 func (c *claim) Writer(w http.ResponseWriter) http.ResponseWriter {
@@ -62,7 +46,7 @@ func (c *claim) Writer(w http.ResponseWriter) http.ResponseWriter {
 // End implements [middleware.Claim].
 func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 	if c.tee == nil {
-		c.drop(ctx)
+		c.Drop(ctx)
 		return false
 	}
 	copied := c.tee.Finish()
@@ -75,7 +59,7 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 		if r != nil {
 			c.write(ctx, r)
 		} else {
-			c.drop(ctx)
+			c.Drop(ctx)
 		}
 	}()
 	r = c.outcome(ctx, copied, cause)
@@ -85,8 +69,14 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 // outcome returns the record for a response, or nil if a retry should run the handler.
 func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause error) *record {
 	answer := c.describe(copied.Header, c.bodyForHooks(&copied.Body))
+	saved := c.savedStatus.Load()
+	if c.of.transactional && c.entry.Keyed && saved == nil && cause == nil && answer.Status/100 == 2 && !isRead(c.method) {
+		degrade.Report(ctx, notSaved, nil)
+	}
 	switch {
-	case c.of.transactional && c.saveCalled.Load():
+	// A success or the saved status is true only after a commit. Another rejection comes from a
+	// later round of the handler, and the store refuses it if an earlier round has committed.
+	case c.of.transactional && saved != nil && (answer.Status < 400 || answer.Status == *saved):
 		return nil // After a commit, the record is written and Drop leaves it alone.
 	case errors.Is(cause, middleware.ErrFailed):
 		return nil
@@ -110,6 +100,15 @@ func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause erro
 		status: copied.Head.Status, header: storedHeader(copied.Head.Header), length: copied.Length,
 		body: copied.Body.Blocks(), trailer: storedTrailer(copied.Trailer),
 	}}
+}
+
+// write replaces the claim with r.
+func (c *claim) write(ctx context.Context, r *record) {
+	if legacyID, ok := c.of.legacyID(c.entry); ok {
+		c.Write(ctx, c.encode(r), operation.Copy{ID: legacyID, Data: r.withLegacyWork(legacyID.Name).encode()})
+		return
+	}
+	c.Write(ctx, c.encode(r))
 }
 
 // bodyForHooks decompresses the body if a function of the application can read it.

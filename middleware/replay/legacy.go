@@ -43,6 +43,14 @@ func (rec record) withLegacyWork(legacy string) *record {
 	return &rec
 }
 
+// works reverses withLegacyWork for a claim or a tombstone.
+func (rec *record) works() (work, legacy string) {
+	if work, ok := strings.CutPrefix(rec.reason, workTag); ok {
+		return work, rec.work
+	}
+	return rec.work, ""
+}
+
 // matches reports whether rec was recorded for a request that is equal to e. If rec
 // has the current work, e.LegacyWork is not compared, because it omits the caller.
 func (rec *record) matches(e middleware.Entry) bool {
@@ -71,7 +79,7 @@ func (rec *Recorder) legacyID(e middleware.Entry) (records.ID, bool) {
 // ErrNoRecord after a failed lookup too, because an unkeyed request may run again.
 func (rec *Recorder) replayLegacy(w http.ResponseWriter, r *http.Request, e middleware.Entry) error {
 	if id, ok := rec.legacyID(e); ok {
-		if found, err := rec.store.Get(r.Context(), id); err == nil && found != nil {
+		if found, err := rec.ledger.Store.Get(r.Context(), id); err == nil && found != nil {
 			if was, err := decode(found.Data); err == nil && was.state == kept && was.matches(e) {
 				return rec.send(w, r, e, found.Data, &was.response)
 			}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/blocks"
+	"github.com/reqlock/reqlock/internal/memrecords"
 )
 
 // An Option changes how a [Recorder] works. Where one is given twice the last wins.
@@ -63,7 +64,7 @@ func (c *config) fitMemory() error {
 	if c.bytes < 2*blocks.MaxStored {
 		c.maxResponse.Elastic = false
 	}
-	if c.bytes < 2*(c.maxResponse.Bytes+overhead) {
+	if c.bytes < 2*(c.maxResponse.Bytes+memrecords.Overhead) {
 		return fmt.Errorf("WithMemory: %d bytes: must be more than twice the size of a response (WithMaxResponse, %d)", c.bytes, c.maxResponse.Bytes)
 	}
 	return nil
@@ -166,7 +167,9 @@ func WithRepeatable() Option {
 // Locker, or [NewWithStore].
 //
 // If a handler does not call Save, for example because its input is invalid, its response
-// is recorded as with [WithRepeatable].
+// is recorded as with [WithRepeatable]. If that response has a 2xx status, the guard's observer
+// receives a warning. A 4xx response is also recorded if it follows a rolled-back Save of another
+// status.
 func WithTransactions() Option {
 	return func(c *config) error {
 		c.transactional, c.repeatable = true, true

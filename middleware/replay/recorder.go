@@ -10,10 +10,11 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/memlimit"
+	"github.com/reqlock/reqlock/internal/memrecords"
 	"github.com/reqlock/reqlock/internal/modelapi"
-	"github.com/reqlock/reqlock/internal/outage"
-	"github.com/reqlock/reqlock/internal/pending"
+	"github.com/reqlock/reqlock/internal/operation"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -26,8 +27,7 @@ import (
 type Recorder struct {
 	config
 	placement
-	store   records.Store
-	pending *pending.Queue
+	ledger  *operation.Ledger
 	legacy  bool // whether processes of the first release can share the store
 	canSave bool // whether handlers can call Save
 	lookups singleflight.Group
@@ -36,7 +36,12 @@ type Recorder struct {
 
 type placement = stores.Placement
 
-var _ middleware.Recorder = (*Recorder)(nil)
+// The guard finds the methods of the last two interfaces by type assertions.
+var (
+	_ middleware.Recorder                         = (*Recorder)(nil)
+	_ operation.ContextRecorder[middleware.Claim] = (*Recorder)(nil)
+	_ operation.PendingClaim                      = (*claim)(nil)
+)
 
 // For returns a Recorder in the store of l: Redis for redislock and redsynclock, PostgreSQL for
 // pglock, and this process's memory for memlock. zklock cannot store records; pass an additional
@@ -62,7 +67,7 @@ func For(l lock.Locker, keep time.Duration, opts ...Option) (*Recorder, error) {
 		return nil, fmt.Errorf("replay: For: %w", err)
 	}
 	if kind == stores.Memory {
-		set.Records = stores.InMemory(l, newMemory(c.entries, c.bytes))
+		set.Records = stores.InMemory(l, memrecords.New(c.entries, c.bytes, recordEvicted))
 	}
 	return newRecorder(c, set.Records, kind), nil
 }
@@ -81,7 +86,7 @@ func New(locks *redislock.Locker, keep time.Duration, opts ...Option) *Recorder 
 		panic(fmt.Errorf("replay: New: %w", err))
 	}
 	if locks == nil {
-		return newRecorder(c, newMemory(c.entries, c.bytes), stores.Memory)
+		return newRecorder(c, memrecords.New(c.entries, c.bytes, recordEvicted), stores.Memory)
 	}
 	return newRecorder(c, locks.Records(), stores.Redis)
 }
@@ -100,7 +105,7 @@ func NewWithStore(store records.Store, keep time.Duration, opts ...Option) *Reco
 }
 
 func newRecorder(c config, store records.Store, kind stores.Kind) *Recorder {
-	rec := &Recorder{config: c, placement: stores.Shared, store: store, pending: pending.Of(store)}
+	rec := &Recorder{config: c, placement: stores.Shared, ledger: operation.NewLedger(store, degrade.Replay)}
 	switch kind {
 	case stores.Memory:
 		rec.placement = stores.Local
@@ -120,7 +125,7 @@ func (rec *Recorder) Plan(r *http.Request) (middleware.Plan, error) {
 	switch {
 	case err != nil:
 		return middleware.Plan{}, err
-	case key == "" && rec.keyRequired && r.Method != http.MethodGet && r.Method != http.MethodHead:
+	case key == "" && rec.keyRequired && !isRead(r.Method):
 		return middleware.Plan{}, errKeyMissing
 	case key == "":
 		return middleware.Plan{Records: rec.unkeyed > 0}, nil
@@ -128,6 +133,8 @@ func (rec *Recorder) Plan(r *http.Request) (middleware.Plan, error) {
 		return middleware.Plan{Records: true, Key: key, Detach: rec.detach}, nil
 	}
 }
+
+func isRead(method string) bool { return method == http.MethodGet || method == http.MethodHead }
 
 // Replay implements [middleware.Recorder].
 func (rec *Recorder) Replay(w http.ResponseWriter, r *http.Request, e middleware.Entry) error {
@@ -147,7 +154,7 @@ func id(e middleware.Entry) records.ID { return records.ID{Key: e.Key, Name: e.N
 // disconnect does not cancel.
 func (rec *Recorder) lookUp(ctx context.Context, id records.ID) (*records.Record, error) {
 	found, err, _ := rec.lookups.Do(id.Name, func() (any, error) {
-		return rec.store.Get(context.WithoutCancel(ctx), id)
+		return rec.ledger.Store.Get(context.WithoutCancel(ctx), id)
 	})
 	if err != nil {
 		return nil, err
@@ -165,6 +172,8 @@ func (rec *Recorder) answer(w http.ResponseWriter, r *http.Request, e middleware
 		return denied(middleware.Reused)
 	case found.Fence != 0:
 		return middleware.ErrInProgress
+	case was.needsRepair():
+		return rec.rejectUnknown(r.Context(), e, middleware.Reason(was.reason))
 	case was.state == tombstone:
 		return denied(middleware.Reason(was.reason))
 	default:
@@ -202,33 +211,25 @@ func (rec *Recorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.
 	if err := rec.replayLegacy(w, r, e); !errors.Is(err, middleware.ErrNoRecord) {
 		return nil, cmp.Or(err, middleware.ErrReplayed)
 	}
-	c := &claim{of: rec, entry: e, fence: fence, method: r.Method, tap: modelapi.TapFrom(r.Context())}
+	c := &claim{of: rec, entry: e, method: r.Method, tap: modelapi.TapFrom(r.Context())}
+	c.Claim = operation.Claim{Ledger: rec.ledger, ID: id(e), Fence: fence, Keep: rec.keep, Repeatable: rec.repeatable}
+	if !e.Keyed {
+		c.Keep, c.Repeatable = rec.unkeyed, true
+	}
 	c.memory.Pool = memlimit.ResponsePool(r.Context())
-	wanted := records.Claim{Fence: fence, Data: c.data(), Keep: c.keep(), Over: c.repeatable()}
-	ctx, sent := r.Context(), false
-	// The guard cannot repeat the whole call, because a store refuses a fence after its Drop.
-	found, err := outage.Retry(ctx, outage.From(ctx).Wait, outage.Claim, func() (*records.Record, error) {
-		if rec.pending.Backlogged() {
-			return nil, errBacklog
-		}
-		sent = true
-		return rec.store.Claim(ctx, id(e), wanted)
-	})
+	found, err := c.Take(r.Context(), c.encode(&record{work: e.Work, state: claimed}))
 	if err != nil {
-		if sent { // the record may have been claimed
-			_ = rec.store.Drop(context.WithoutCancel(ctx), id(e), fence) // the store repeats a failed Drop
-		}
 		return nil, err
 	}
 	if found == nil {
 		return c, nil
 	}
-	superseded := found.Fence < fence // read now, so that found can be freed during a slow replay
+	abandoned := c.Abandoned(found) // read now, so that found can be freed during a slow replay
 	switch err := rec.answer(w, r, e, found); {
 	case err == nil:
 		return nil, middleware.ErrReplayed
-	case errors.Is(err, middleware.ErrInProgress) && superseded: // the owner of the claim has lost the key
-		return nil, denied(middleware.OutcomeUnknown)
+	case errors.Is(err, middleware.ErrInProgress) && abandoned:
+		return nil, rec.rejectUnknown(r.Context(), e, middleware.OutcomeUnknown)
 	default:
 		return nil, err
 	}

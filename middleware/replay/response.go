@@ -5,6 +5,8 @@ import (
 	"net/http"
 	"slices"
 	"strconv"
+
+	"github.com/reqlock/reqlock/internal/transcript"
 )
 
 // A Response is a complete HTTP response. The functions of [WithStorable] and
@@ -35,6 +37,11 @@ func (r Response) setHeaders(h http.Header) {
 	for name, lines := range r.Header {
 		h[http.CanonicalHeaderKey(name)] = slices.Clone(lines)
 	}
+}
+
+// stored returns the recorded form of r, with header in place of r.Header.
+func (r Response) stored(header transcript.Changes) response {
+	return response{status: r.Status, header: storedHeader(header), length: r.contentLength(), body: bodyOf(r.Body)}
 }
 
 // contentLength returns -1 if the status does not allow a body.

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"time"
 
 	"github.com/reqlock/reqlock/internal/ginctx"
 	"github.com/reqlock/reqlock/internal/operation"
@@ -14,8 +13,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
 )
-
-const rollbackTimeout = time.Second
 
 var (
 	errNotGuarded = errors.New("the context is not from a guard whose Recorder is replay.For with pglock, or replay.NewWithStore")
@@ -57,11 +54,8 @@ func SaveJSON(ctx context.Context, tx records.Tx, status int, body any) (Respons
 	return r, Save(ctx, tx, r)
 }
 
-// rollBack prevents a commit without a record, even if the handler ignores the error.
 func rollBack(ctx context.Context, tx records.Tx, cause error) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), rollbackTimeout)
-	defer cancel()
-	_ = tx.Rollback(ctx) // fails only if the transaction or its connection has ended
+	operation.RollBack(ctx, tx)
 	return fmt.Errorf("replay: Save: %w", cause)
 }
 
@@ -96,7 +90,7 @@ func (s *saver) save(ctx context.Context, tx records.Tx, r Response) error {
 		return errNoClaim
 	}
 	if s.keyed {
-		s.claim.saveCalled.Store(true)
+		s.claim.savedStatus.Store(new(r.Status))
 	}
 	if err := r.validate(int(s.recorder.maxResponse.Bytes)); err != nil {
 		return err
@@ -105,12 +99,7 @@ func (s *saver) save(ctx context.Context, tx records.Tx, r Response) error {
 	if s.keyed {
 		write = s.claim.txWrite(r)
 	}
-	err := tx.Write(ctx, s.recorder.store, write)
-	// The database cannot check a lock that is kept elsewhere.
-	if cause := context.Cause(s.lease.Context()); errors.Is(cause, lock.ErrLost) {
-		return cause
-	}
-	return err
+	return s.recorder.ledger.Save(ctx, tx, s.lease, write)
 }
 
 // txWrite returns the record of the response that r.Send will produce.
@@ -121,8 +110,6 @@ func (c *claim) txWrite(r Response) records.TxWrite {
 	changes := c.tee.Changes(header).Without(func(name string) bool {
 		return name == "Content-Encoding" && r.Header.Get(name) == ""
 	})
-	data := c.encode(&record{work: c.entry.Work, state: kept, response: response{
-		status: r.Status, header: storedHeader(changes), length: r.contentLength(), body: bodyOf(r.Body),
-	}})
-	return records.TxWrite{ID: id(c.entry), Fence: c.fence, Data: data, Keep: c.keep()}
+	data := c.encode(&record{work: c.entry.Work, state: kept, response: r.stored(changes)})
+	return records.TxWrite{ID: c.ID, Fence: c.Fence, Data: data, Keep: c.Keep}
 }

@@ -16,7 +16,7 @@ const stragglerWait = 20 * time.Millisecond
 
 // NewQuorum returns a store that keeps each record on all members. Any two majorities
 // overlap, so a read from a majority finds what was written to a majority.
-func NewQuorum(q *route.Quorum) records.Store { return quorumStore{q} }
+func NewQuorum(q *route.Quorum) records.Reclaimer { return quorumStore{q} }
 
 type quorumStore struct{ quorum *route.Quorum }
 
@@ -64,22 +64,36 @@ func (s quorumStore) Get(ctx context.Context, id records.ID) (*records.Record, e
 // Claim fails if even a minority has a written record or a newer claim, and then drops
 // its own claim. An older claim on a minority is ignored.
 func (s quorumStore) Claim(ctx context.Context, id records.ID, claim records.Claim) (*records.Record, error) {
-	replies, claimed, err := s.do(ctx, node.OpPutRecord, id, claimCommand(claim), isClaimed)
+	found, refused, err := s.claim(ctx, id, claim.Fence, claimCommand(claim))
+	if refused {
+		_ = s.Drop(context.WithoutCancel(ctx), id, claim.Fence) // retried in the background
+	}
+	return found, err
+}
+
+// Reclaim does not drop a refused claim. That claim may have replaced a record on some members,
+// and without it the operation could run again.
+func (s quorumStore) Reclaim(ctx context.Context, id records.ID, claim records.Claim) (*records.Record, error) {
+	found, _, err := s.claim(ctx, id, claim.Fence, reclaimCommand(claim, true))
+	return found, err
+}
+
+// claim sends a claim to all members. refused reports that their replies do not grant it.
+func (s quorumStore) claim(ctx context.Context, id records.ID, fence uint64, build node.BuildFunc) (_ *records.Record, refused bool, _ error) {
+	replies, claimed, err := s.do(ctx, node.OpPutRecord, id, build, isClaimed)
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
-	newest, err := newestRecord(replies)
-	if err != nil {
-		return nil, err
+	switch newest, err := newestRecord(replies); {
+	case err != nil:
+		return nil, false, err
+	case claimed && (newest == nil || newest.Fence != 0 && newest.Fence < fence):
+		return nil, false, nil
+	case newest == nil:
+		return nil, true, errDropped
+	default:
+		return newest, true, nil
 	}
-	if claimed && (newest == nil || newest.Fence != 0 && newest.Fence < claim.Fence) {
-		return nil, nil
-	}
-	_ = s.Drop(context.WithoutCancel(ctx), id, claim.Fence) // retried in the background
-	if newest == nil {
-		return nil, errDropped
-	}
-	return newest, nil
 }
 
 // Write stores the writer's fence with the data, so that readers can order records.

@@ -21,16 +21,17 @@ import (
 var files embed.FS
 
 var (
-	claimScript = wire.NewScript(1, wire.Source(files, "claim.lua"))
-	writeScript = wire.NewScript(1, wire.Source(files, "write.lua"))
-	dropScript  = wire.NewScript(1, wire.Source(files, "drop.lua"))
+	claimScript   = wire.NewScript(1, wire.Source(files, "claim.lua"))
+	reclaimScript = wire.NewScript(1, wire.Source(files, "reclaim.lua"))
+	writeScript   = wire.NewScript(1, wire.Source(files, "write.lua"))
+	dropScript    = wire.NewScript(1, wire.Source(files, "drop.lua"))
 
 	errMalformed = fmt.Errorf("redislock: %w: the stored value is not a record", lock.ErrUnavailable)
 	errDropped   = fmt.Errorf("redislock: %w: the claim was dropped", lock.ErrUnavailable)
 )
 
 // New returns a store that keeps each record on the server of its lock.
-func New(router *route.Router) records.Store { return store{router} }
+func New(router *route.Router) records.Reclaimer { return store{router} }
 
 type store struct{ router *route.Router }
 
@@ -49,7 +50,15 @@ func (s store) Get(ctx context.Context, id records.ID) (*records.Record, error) 
 }
 
 func (s store) Claim(ctx context.Context, id records.ID, claim records.Claim) (*records.Record, error) {
-	reply, err := s.do(ctx, node.OpPutRecord, id, claimCommand(claim))
+	return s.claim(ctx, id, claimCommand(claim))
+}
+
+func (s store) Reclaim(ctx context.Context, id records.ID, claim records.Claim) (*records.Record, error) {
+	return s.claim(ctx, id, reclaimCommand(claim, false))
+}
+
+func (s store) claim(ctx context.Context, id records.ID, build node.BuildFunc) (*records.Record, error) {
+	reply, err := s.do(ctx, node.OpPutRecord, id, build)
 	if err != nil {
 		return nil, err
 	}
@@ -78,6 +87,12 @@ func getCommand(c *node.Call) wire.Command { return wire.Command{Args: []any{"ge
 func claimCommand(claim records.Claim) node.BuildFunc {
 	return func(c *node.Call) wire.Command {
 		return claimScript.Command(c.Key, claim.Fence, claim.Data, wire.Millis(claim.Keep), claim.Over)
+	}
+}
+
+func reclaimCommand(claim records.Claim, quorum bool) node.BuildFunc {
+	return func(c *node.Call) wire.Command {
+		return reclaimScript.Command(c.Key, claim.Fence, claim.Data, wire.Millis(claim.Keep), claim.Over, quorum)
 	}
 }
 

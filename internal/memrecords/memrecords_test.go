@@ -1,4 +1,4 @@
-package replay
+package memrecords
 
 import (
 	"fmt"
@@ -11,9 +11,12 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/middleware/records"
 	"github.com/reqlock/reqlock/middleware/recordstest"
 )
+
+func newMemory(entries int, bytes int64) *Store { return New(entries, bytes, degrade.Problem{}) }
 
 func TestMemory(t *testing.T) {
 	recordstest.Run(t, func(*testing.T) records.Store { return newMemory(1000, 10<<20) })
@@ -21,14 +24,14 @@ func TestMemory(t *testing.T) {
 
 func idOf(i int) records.ID { return records.ID{Key: "key", Name: fmt.Sprint(i)} }
 
-func (s *memory) fill(t *testing.T, i, size int, keep time.Duration) {
+func (s *Store) fill(t *testing.T, i, size int, keep time.Duration) {
 	t.Helper()
 	written, err := s.Write(t.Context(), idOf(i), 1, strings.Repeat("x", size), keep)
 	require.NoError(t, err)
 	require.True(t, written)
 }
 
-func (s *memory) has(t *testing.T, i int) bool {
+func (s *Store) has(t *testing.T, i int) bool {
 	t.Helper()
 	r, err := s.Get(t.Context(), idOf(i))
 	require.NoError(t, err)
@@ -37,8 +40,8 @@ func (s *memory) has(t *testing.T, i int) bool {
 
 // When there are too many, or too many bytes, the oldest go. Claims stay.
 func TestMemoryIsBounded(t *testing.T) {
-	const size int64 = overhead + int64(len("key999")) + 100
-	for name, s := range map[string]*memory{"entries": newMemory(10, 1<<30), "bytes": newMemory(1<<30, 10*size)} {
+	const size int64 = Overhead + int64(len("key999")) + 100
+	for name, s := range map[string]*Store{"entries": newMemory(10, 1<<30), "bytes": newMemory(1<<30, 10*size)} {
 		found, err := s.Claim(t.Context(), idOf(-1), records.Claim{Fence: 1, Data: strings.Repeat("c", 1<<20), Keep: time.Minute})
 		require.NoError(t, err)
 		require.Nil(t, found)
@@ -112,7 +115,7 @@ func TestMemoryExpires(t *testing.T) {
 
 // Whatever many do at once, the count is that of what there is.
 func TestMemoryIsForMany(t *testing.T) {
-	s := newMemory(20, 40*overhead)
+	s := newMemory(20, 40*Overhead)
 	var all sync.WaitGroup
 	for g := range 100 {
 		all.Go(func() {
@@ -143,7 +146,7 @@ func TestMemoryIsForMany(t *testing.T) {
 	written, bytes := 0, int64(0)
 	for id, m := range s.all {
 		require.Equal(t, id, m.id)
-		if m.place != nil {
+		if m.element != nil {
 			written++
 			bytes += m.size()
 		}
@@ -151,7 +154,7 @@ func TestMemoryIsForMany(t *testing.T) {
 	require.Equal(t, s.written.Len(), written)
 	require.Equal(t, s.bytes, bytes)
 	require.LessOrEqual(t, written, 20)
-	require.LessOrEqual(t, bytes, int64(40*overhead))
+	require.LessOrEqual(t, bytes, int64(40*Overhead))
 }
 
 // What nobody asks for any more goes as others come.

@@ -1,0 +1,122 @@
+package replay
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"regexp"
+	"unicode/utf8"
+
+	"github.com/reqlock/reqlock/internal/operation"
+	"github.com/reqlock/reqlock/internal/transcript"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/records"
+)
+
+// State returns the state of an operation. It is [records.OutcomeUnknown] if retries get
+// middleware.OutcomeUnknown or middleware.CutShort. The guard logs each of these rejections with
+// the two values that identify the operation:
+//
+//	WARN reqlock: denied key=order-42 reason=outcome_unknown err="operation 3q2-7wEj…"
+//
+// Pass the key as the log shows it, even if it is shortened. operationID is also the result of
+// [OperationID]. locks must be the guard's Locker, because State waits up to a second for the key
+// to see whether the handler is still running. Any Recorder with the guard's store works; for a
+// preset, call [For] with the same Locker.
+func (rec *Recorder) State(ctx context.Context, locks lock.Locker, key, operationID string) (state records.State, err error) {
+	r, err := rec.repair(ctx, locks, key, operationID)
+	if err == nil {
+		state, err = r.State(ctx)
+	}
+	return state, wrap("State", err)
+}
+
+// Resolve stores the real result of an operation whose outcome is unknown, so that retries get
+// resp. For the other arguments, see [Recorder.State]. In any other state, Resolve changes nothing
+// and returns a [records.StateError]. After any other error, read the state again.
+func (rec *Recorder) Resolve(ctx context.Context, locks lock.Locker, key, operationID string, resp Response) error {
+	if err := resp.validate(int(rec.maxResponse.Bytes)); err != nil {
+		return wrap("Resolve", err)
+	}
+	r, err := rec.repair(ctx, locks, key, operationID)
+	if err == nil {
+		err = r.Resolve(ctx, func(data string) (string, error) { return resolved(data, resp) })
+	}
+	return wrap("Resolve", err)
+}
+
+// AllowRetry removes the record of an operation whose outcome is unknown, so that the next retry
+// runs the handler. Call it only if the first attempt had no effect. Its arguments and errors are
+// those of [Recorder.Resolve].
+func (rec *Recorder) AllowRetry(ctx context.Context, locks lock.Locker, key, operationID string) error {
+	r, err := rec.repair(ctx, locks, key, operationID)
+	if err == nil {
+		err = r.AllowRetry(ctx)
+	}
+	return wrap("AllowRetry", err)
+}
+
+func wrap(method string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("replay: %s: %w", method, err)
+}
+
+var operationIDFormat = regexp.MustCompile(`^[\w-]{43}$`)
+
+func (rec *Recorder) repair(ctx context.Context, locks lock.Locker, key, operationID string) (operation.Repair, error) {
+	if !operationIDFormat.MatchString(operationID) {
+		return operation.Repair{}, fmt.Errorf(`%q is not an operation ID, which has 43 letters, digits, "-" and "_"`, operationID)
+	}
+	store := rec.ledger.Store
+	fullKey, err := store.Get(ctx, fullKeyID(operationID))
+	if fullKey != nil {
+		key = fullKey.Data
+	}
+	return operation.Repair{
+		Store: store, Locks: locks, ID: records.ID{Key: key, Name: operationID}, Keep: rec.keep, Complete: isFinished,
+	}, err
+}
+
+// isFinished reports whether a written record proves that its handler has finished.
+func isFinished(data string) (bool, error) {
+	was, err := decode(data)
+	return err == nil && !was.needsRepair(), err
+}
+
+func (rec *record) needsRepair() bool {
+	return rec.state == tombstone && rec.reason != string(middleware.ResponseTooLarge)
+}
+
+// resolved returns the record of resp for the request that data belongs to.
+func resolved(data string, resp Response) (string, error) {
+	was, err := decode(data)
+	if err != nil {
+		return "", err
+	}
+	header := make(http.Header)
+	resp.setHeaders(header)
+	header.Del("Content-Length")
+	work, legacy := was.works()
+	result := record{work: work, state: kept, response: resp.stored(transcript.ChangesOf(header, nil, nil))}
+	return result.withLegacyWork(legacy).encode(), nil
+}
+
+// A log shortens long keys and replaces invalid UTF-8. The store keeps such a key under the
+// operation ID, unless the key is unreasonably large.
+const maxLoggedKey, maxStoredKey = 200, 64 << 10
+
+func fullKeyID(operationID string) records.ID {
+	return records.ID{Key: "operation:" + operationID, Name: "key"}
+}
+
+// rejectUnknown rejects a retry, and gives the log what an operator needs for a repair.
+func (rec *Recorder) rejectUnknown(ctx context.Context, e middleware.Entry, reason middleware.Reason) error {
+	if (len(e.Key) > maxLoggedKey || !utf8.ValidString(e.Key)) && len(e.Key) <= maxStoredKey {
+		_, _ = rec.ledger.Store.Write(ctx, fullKeyID(e.Name), 1, e.Key, rec.keep) // The next retry repeats a failed write.
+	}
+	return &middleware.DeniedError{Denial: middleware.Denial{Reason: reason, Err: errors.New("operation " + e.Name)}}
+}
