@@ -21,6 +21,7 @@ func TestPackagesImportOnlyTheirOwnDriver(t *testing.T) {
 	optional := []string{goRedis, redsync, pgx, zookeeper, "github.com/gin-gonic", prometheus, otel, otel + "/otel/sdk", "github.com/stretchr"}
 	for pkg, drivers := range map[string][]string{
 		"memlock":     nil,
+		"once":        nil,
 		"redislock":   {goRedis},
 		"redsynclock": {goRedis, redsync},
 		"pglock":      {pgx},

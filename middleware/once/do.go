@@ -1,0 +1,178 @@
+package once
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+
+	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/operation"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/records"
+)
+
+// Errors of [Do]. Match them with errors.Is.
+var (
+	// ErrInProgress means that another call holds the ID. Try again later.
+	ErrInProgress = errors.New("another call with this ID is in progress")
+
+	// ErrOutcomeUnknown means that the function started, and ended without a result. It does not
+	// run again until the record is repaired or expires. See [Runner.State].
+	ErrOutcomeUnknown = errors.New("the outcome of a call with this ID is unknown")
+)
+
+// Do calls f, unless a call with the same id has succeeded. In that case Do returns the stored
+// result, and replayed is true. The result is stored as JSON of up to 1 MiB.
+//
+// f runs on the caller's goroutine. Its context is cancelled when ctx is cancelled or the lease is
+// lost. If f returns an error, Do returns that error, and the next call runs f again. If f panics,
+// or fails after the lease was lost, the outcome is unknown; see [WithRepeatable].
+//
+// Other errors match [ErrInProgress], [ErrOutcomeUnknown], [lock.ErrUnavailable], [lock.ErrBusy] if
+// the store is overloaded, or the cause of ctx. If a result cannot be encoded or decoded, each call
+// returns an error, and f does not run again. If the store fails after f has succeeded, Do returns
+// the result and stores it in the background.
+func Do[T any](ctx context.Context, r *Runner, id string, f func(context.Context) (T, error)) (v T, replayed bool, err error) {
+	recordID, err := r.recordID(id)
+	if err != nil {
+		return v, false, r.wrap(err)
+	}
+	found, err := r.ledger.Store.Get(ctx, recordID)
+	if err != nil {
+		return v, false, r.wrap(err)
+	}
+	if found != nil && found.Fence == 0 {
+		return replay[T](ctx, r, recordID, found.Data)
+	}
+	a, err := r.begin(ctx, recordID)
+	if err != nil {
+		return v, false, r.wrap(err)
+	}
+	defer a.release(ctx)
+	switch found, err := a.Take(ctx, tagClaim); {
+	case err != nil:
+		return v, false, r.wrap(err)
+	case found == nil:
+		v, err = run(a, f)
+		return v, false, err
+	case found.Fence == 0:
+		return replay[T](ctx, r, recordID, found.Data)
+	case a.Abandoned(found):
+		return v, false, r.reportUnknown(ctx, recordID)
+	default:
+		return v, false, r.wrap(ErrInProgress)
+	}
+}
+
+// replay returns the results of Do for a written record.
+func replay[T any](ctx context.Context, r *Runner, id records.ID, data string) (v T, replayed bool, err error) {
+	if data == tagUnknown {
+		return v, false, r.reportUnknown(ctx, id)
+	}
+	v, err = decode[T](data)
+	return v, err == nil, r.wrap(err)
+}
+
+// reportUnknown gives the observer what an operator needs for a repair, and returns the error.
+func (r *Runner) reportUnknown(ctx context.Context, id records.ID) error {
+	r.observer(ctx, lock.Denied{Key: id.Key, Reason: string(records.OutcomeUnknown), Err: errors.New("operation " + id.Name)})
+	return r.wrap(ErrOutcomeUnknown)
+}
+
+// An attempt is a call of Do that holds the lock of its ID.
+type attempt struct {
+	operation.Claim
+	runner *Runner
+	lease  lock.Lease
+
+	checkType func(data string) error // returns an error if Do could not decode data
+	saved     atomic.Pointer[string]  // data of the latest call of Save, or nil
+}
+
+func (r *Runner) begin(ctx context.Context, id records.ID) (*attempt, error) {
+	lease, err := r.locks.Acquire(ctx, id.Key, r.acquire)
+	if errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrQueueFull) {
+		return nil, ErrInProgress
+	}
+	if err != nil {
+		return nil, err
+	}
+	claim := operation.Claim{Ledger: r.ledger, ID: id, Fence: operation.Fence(lease), Keep: r.keep, Repeatable: r.repeatable}
+	return &attempt{Claim: claim, runner: r, lease: lease}, nil
+}
+
+func (a *attempt) release(ctx context.Context) {
+	_, _ = operation.ReleaseAfter(context.WithoutCancel(ctx), a.lease, a.Pending()) // After a failure, the TTL frees the key.
+}
+
+// run calls f under the claim of a, and ends the claim.
+func run[T any](a *attempt, f func(context.Context) (T, error)) (v T, err error) {
+	r, ctx := a.runner, a.lease.Context()
+	storeCtx := context.WithValue(context.WithoutCancel(ctx), degrade.ContextKey{}, &r.problems)
+	if err := context.Cause(ctx); err != nil {
+		a.Drop(storeCtx)
+		return v, r.wrap(err)
+	}
+	a.checkType = func(data string) error {
+		_, err := decode[T](data)
+		return err
+	}
+	ended := false
+	defer func() {
+		switch {
+		case ended:
+		case a.Repeatable:
+			a.Drop(storeCtx)
+		default:
+			a.Write(storeCtx, tagUnknown)
+		}
+	}()
+	v, err = f(context.WithValue(ctx, attemptKey{}, a))
+	switch {
+	case err == nil:
+		err = r.wrap(a.finish(storeCtx, v))
+	case !a.Repeatable && errors.Is(context.Cause(ctx), lock.ErrLost):
+		return v, fmt.Errorf("%w: %w", r.reportUnknown(storeCtx, a.ID), err)
+	default:
+		a.Drop(storeCtx)
+	}
+	ended = true
+	return v, err
+}
+
+var errNotCommitted = errors.New("the function returned no error, but the transaction of Save has not committed")
+
+var notSaved = degrade.Problem{
+	Feature: degrade.Once, Cause: "not_saved",
+	Message: "a function under WithTransactions succeeded without once.Save, so a crash can repeat its changes: call Save in its transaction",
+}
+
+// finish stores v, the result of a successful function, unless Save has stored a result.
+func (a *attempt) finish(ctx context.Context, v any) error {
+	data, encodeErr := encode(v)
+	switch saved := a.saved.Load(); {
+	case !a.runner.transactional:
+	case saved == nil:
+		a.runner.problems.Report(ctx, notSaved, nil)
+	case *saved == data || *saved == "":
+		return a.confirmCommit(ctx)
+	}
+	// If the function has saved another result, the store keeps that result only if it was committed.
+	if encodeErr != nil {
+		a.Write(ctx, tagLost+encodeErr.Error())
+		return resultLost(encodeErr.Error())
+	}
+	a.Write(ctx, data)
+	return nil
+}
+
+// confirmCommit keeps the caller from acknowledging a message whose changes were rolled back.
+func (a *attempt) confirmCommit(ctx context.Context) error {
+	found, err := a.Ledger.Store.Get(ctx, a.ID)
+	if err != nil || found != nil && found.Fence == 0 {
+		return err
+	}
+	a.Drop(ctx)
+	return errNotCommitted
+}

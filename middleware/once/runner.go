@@ -1,0 +1,120 @@
+package once
+
+import (
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"regexp"
+	"time"
+	"unicode/utf8"
+
+	"github.com/reqlock/reqlock/internal/degrade"
+	"github.com/reqlock/reqlock/internal/fingerprint"
+	"github.com/reqlock/reqlock/internal/memrecords"
+	"github.com/reqlock/reqlock/internal/operation"
+	"github.com/reqlock/reqlock/internal/stores"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/records"
+)
+
+// A Runner remembers the results of one kind of work. Create it with [New], and pass it to [Do].
+// It is safe for concurrent use.
+type Runner struct {
+	config
+	locks    lock.Locker
+	name     string
+	keep     time.Duration
+	ledger   *operation.Ledger
+	problems degrade.Reporter
+}
+
+var validName = regexp.MustCompile(`^[\w.-]{1,64}$`)
+
+// New returns a Runner whose records are in the store of l: Redis for redislock and redsynclock,
+// PostgreSQL for pglock, and this process's memory for memlock. The error lists every invalid
+// argument.
+//
+// name separates the IDs of different kinds of work. It has 1 to 64 letters, digits, ".", "-" and
+// "_". keep is the lifetime of a record, at least one second. It must exceed both the time in which
+// an ID can arrive again and the duration of the function.
+func New(l lock.Locker, name string, keep time.Duration, opts ...Option) (*Runner, error) {
+	r := &Runner{config: config{store: l, observer: lock.LogTo(nil)}, locks: l, name: name, keep: keep}
+	var errs []error
+	if !validName.MatchString(name) {
+		errs = append(errs, fmt.Errorf(`name %q: must have 1 to 64 letters, digits, ".", "-" and "_"`, name))
+	}
+	if keep < time.Second {
+		errs = append(errs, fmt.Errorf("keep of %v: must be 1s or more: is the unit missing?", keep))
+	}
+	for i, opt := range opts {
+		if opt == nil {
+			errs = append(errs, fmt.Errorf("option %d of %d is nil", i+1, len(opts)))
+			continue
+		}
+		errs = append(errs, opt(&r.config))
+	}
+	store, err := r.openStore()
+	if err := errors.Join(append(errs, err)...); err != nil {
+		return nil, fmt.Errorf("once: New: %w", err)
+	}
+	r.ledger, r.problems.Observer = operation.NewLedger(store, degrade.Once), r.observer
+	return r, nil
+}
+
+func (r *Runner) openStore() (records.Store, error) {
+	set, err := stores.Open(r.store)
+	locks, kind := stores.KindOf(r.locks), stores.KindOf(r.store)
+	switch {
+	case stores.IsNil(r.locks):
+		return nil, stores.ErrNilLocker
+	case r.locks == lock.Open:
+		return nil, errors.New("lock.Open does not exclude concurrent calls: use another Locker")
+	case err != nil:
+		return nil, err
+	case locks != stores.Unknown && (locks == stores.Memory) != (kind == stores.Memory):
+		return nil, errors.New("WithStore: memlock works only within one process, so it cannot be combined with a shared Locker")
+	case r.transactional && kind != stores.PostgreSQL:
+		return nil, stores.Missing(r.store, "WithTransactions", "pglock.New")
+	case kind == stores.Memory:
+		return stores.InMemory(r.store, memoryStore{memrecords.New(memoryRecords, memoryBytes, recordEvicted)}), nil
+	case set.Records == nil:
+		return nil, fmt.Errorf("%w, in WithStore", stores.Missing(r.store, "records", "redislock, redsynclock, pglock or memlock"))
+	}
+	return set.Records, nil
+}
+
+// A memoryStore has its own type, so that a memlock keeps it apart from the store of package replay.
+type memoryStore struct{ *memrecords.Store }
+
+const memoryRecords, memoryBytes = 100_000, 64 << 20
+
+var recordEvicted = degrade.Problem{
+	Feature: degrade.Once, Cause: "memory_full",
+	Message: "a record was removed before it expired, so its function can run again: keep records for a shorter time, or use Redis or PostgreSQL",
+}
+
+// maxPlainID is chosen so that a log shows the whole lock key.
+const maxPlainID = 128
+
+var errEmptyID = errors.New("the ID is empty")
+
+// recordID returns the lock key and the operation ID for id. If a log could not show id, the key
+// has a digest instead. That digest is a plain ID, so an operator can pass it in place of id.
+func (r *Runner) recordID(id string) (records.ID, error) {
+	if id == "" {
+		return records.ID{}, errEmptyID
+	}
+	if len(id) > maxPlainID || !utf8.ValidString(id) {
+		id = fmt.Sprintf("%%sha256:%x", sha256.Sum256([]byte(id)))
+	}
+	key := "once:" + r.name + ":" + id
+	return records.ID{Key: key, Name: fingerprint.Digest(nil).With("once", key).Sum()}, nil
+}
+
+// wrap adds the package and the Runner's name to an error of the library.
+func (r *Runner) wrap(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("once: %s: %w", r.name, err)
+}
