@@ -1,8 +1,10 @@
 package chatserver
 
 import (
+	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
@@ -14,6 +16,9 @@ import (
 
 	"github.com/reqlock/reqlock/examples/chatserver/chatapi"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/middleware/inspect"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
 func TestInspectorReleasesAHolderOnAnotherPod(t *testing.T) {
@@ -48,6 +53,34 @@ func TestInspectorReleasesAHolderOnAnotherPod(t *testing.T) {
 			require.Contains(t, receive(t, waiter), "[DONE]")
 			require.Contains(t, receive(t, holder), "lost")
 		})
+	}
+}
+
+func TestInspectorFitsAPhone(t *testing.T) {
+	parallel(t)
+	locks := memlock.New()
+	for _, key := range []string{"alice:default", strings.Repeat("0123456789abcdef", 16)} {
+		_, err := locks.Acquire(t.Context(), key, lock.Options{})
+		require.NoError(t, err)
+	}
+	inspector, err := inspect.New(locks, inspect.Loopback, inspect.WithActions())
+	require.NoError(t, err)
+	server := httptest.NewServer(inspector)
+	t.Cleanup(server.Close)
+
+	b := openTab(t)
+	for _, width := range []int64{360, 768, 1024} {
+		b.do(chromedp.EmulateViewport(width, 800), chromedp.Navigate(server.URL), chromedp.Click(chromedp.CSS("summary")))
+		b.screenshot(fmt.Sprintf("inspector-%d.png", width))
+		require.Len(t, b.texts(".key"), 2)
+		hidden, err := chromedp.Run(b.ctx, chromedp.Evaluate[[]string](`
+			[...document.querySelectorAll("tbody th, td, td > form > button, summary, details[open] button, input[type=search]")].filter((e) => {
+				const box = e.getBoundingClientRect();
+				return box.width === 0 || box.left < 0 || box.right > document.documentElement.clientWidth;
+			}).map((e) => e.outerHTML)`))
+		require.NoError(t, err)
+		require.Empty(t, hidden, "elements outside a viewport of %d px", width)
+		b.until(`[document.documentElement, document.querySelector(".panel")].every((e) => e.scrollWidth <= e.clientWidth)`)
 	}
 }
 
