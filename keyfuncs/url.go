@@ -31,8 +31,8 @@ const (
 )
 
 // Pattern returns the route's pattern, such as "POST /orders/{id}". Use it only as a part of a
-// key, because all users of the route share it. The pattern is set when the router matches the
-// request, so the guard must wrap the route's handler and not the router.
+// key, because all users of the route share it. Like [PathValue], it works only after the
+// router has matched the request.
 func Pattern(r *http.Request) (string, error) {
 	if r.Pattern == "" {
 		return "", &Error{Source: "pattern", Err: ErrMissing, Detail: wrapMatched}
@@ -41,8 +41,8 @@ func Pattern(r *http.Request) (string, error) {
 }
 
 // PathValue returns a Func that reads a wildcard of the route, such as PathValue("session") for
-// "/sessions/{session}". The value is set when the router matches the request, so the guard
-// must wrap the route's handler and not the router:
+// "/sessions/{session}". It works only after the router has matched the request. gin matches
+// before it runs any middleware. With a ServeMux, wrap the route's handler and not the mux:
 //
 //	mux.Handle("POST /sessions/{session}/messages", guard(chat)) // and not guard(mux)
 //
