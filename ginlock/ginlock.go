@@ -106,7 +106,7 @@ func (h *handlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.c.Next()
 	h.failed = len(h.c.Errors) > before
 	h.unanswered = !shared.end(h.failed)
-	h.written = shared.Written()
+	h.written = shared.Written() && !shared.discarded
 }
 
 // Unanswered reports whether the handlers left the response to outer middleware.

@@ -28,6 +28,7 @@ type writer struct {
 	size                int         // -1 until the header is written
 	held                http.Header // the header that is held back, or nil
 	begun               bool        // whether the guard's writer has received the header
+	discarded           bool        // whether the guard replaces the response with its denial
 }
 
 var _ gin.ResponseWriter = (*writer)(nil)
@@ -69,11 +70,14 @@ func (w *writer) begin() {
 		replace(w.Header(), w.held)
 		w.held = nil
 		w.ResponseWriter.WriteHeader(w.status)
-		w.gin.WriteHeaderNow() // no other goroutine uses gin's writer before the body starts
+		if w.discarded = respwriter.LateError(w.ctx, w.status, w.Header()); !w.discarded {
+			w.gin.WriteHeaderNow() // no other goroutine uses gin's writer before the body starts
+		}
 		replace(w.Header(), late)
 	case !w.Written():
 		w.size = 0
 		w.ResponseWriter.WriteHeader(w.status)
+		w.discarded = respwriter.LateError(w.ctx, w.status, w.Header())
 	}
 	w.begun = true
 }
@@ -144,14 +148,44 @@ func (w *writer) end(failed bool) (answered bool) {
 	return true
 }
 
-// A stoppableWriter is gin's own writer, except that c.Stream also ends when the guard stops
-// the handlers.
+// A stoppableWriter is gin's own writer, except when the guard stops the handlers. Then
+// c.Stream ends, and a [respwriter.LateError] is discarded.
 type stoppableWriter struct {
 	gin.ResponseWriter
 	ctx context.Context // the handlers' context, which is cancelled at the latest on release
 }
 
 func (w *stoppableWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
+func (w *stoppableWriter) discards() bool {
+	return !w.Written() && respwriter.LateError(w.ctx, w.Status(), w.Header())
+}
+
+func (w *stoppableWriter) WriteHeaderNow() {
+	if !w.discards() {
+		w.ResponseWriter.WriteHeaderNow()
+	}
+}
+
+func (w *stoppableWriter) Flush() {
+	if !w.discards() {
+		w.ResponseWriter.Flush()
+	}
+}
+
+func (w *stoppableWriter) Write(p []byte) (int, error) {
+	if w.discards() {
+		return len(p), nil
+	}
+	return w.ResponseWriter.Write(p)
+}
+
+func (w *stoppableWriter) WriteString(s string) (int, error) {
+	if w.discards() {
+		return len(s), nil
+	}
+	return w.ResponseWriter.WriteString(s)
+}
 
 func (w *stoppableWriter) CloseNotify() <-chan bool {
 	gone, disconnected := make(chan bool, 1), w.ResponseWriter.CloseNotify()

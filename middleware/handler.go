@@ -31,6 +31,10 @@ func (req *request) runHandler() outcome {
 	}()
 	defer req.notePanic(r.Context(), w, sent)
 	ctx := r.Context()
+	if own, ok := sent.(*respwriter.Writer); ok { // otherwise the adapter discards the error
+		previous := own.DiscardLateError(ctx)
+		defer own.DiscardLateError(previous)
+	}
 	req.next.ServeHTTP(w, r)
 
 	req.cause = endCause(ctx, req.next, !sent.Written() && respwriter.RouterMayRespond(w))

@@ -102,7 +102,8 @@ func WithMaxQueue(n int) Option {
 // The observer receives [lock.Overran] immediately, and reads and writes that are
 // blocked on the client fail. The key stays locked until the handler returns, so the
 // limit does not free the key of a handler that ignores its context. If the handler
-// has written nothing, the client gets [MaxHold]. Otherwise the response is aborted,
+// has written nothing by then, the client gets [MaxHold], also in place of an error that
+// the handler writes later without a Content-Length. Any other response is aborted,
 // unless it has reached its declared Content-Length.
 func WithMaxHold(d time.Duration) Option {
 	var err error

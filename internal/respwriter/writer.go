@@ -7,6 +7,7 @@ package respwriter
 
 import (
 	"bufio"
+	"context"
 	"io"
 	"net"
 	"net/http"
@@ -61,6 +62,9 @@ type Writer struct {
 	hijacked bool
 	canFlush bool // cached because a stream flushes after each event
 	writing  atomic.Bool
+
+	handler    context.Context // context for [LateError], or nil
+	discarding bool            // whether the handler has started a late error
 }
 
 // Wrap initializes w and returns the ResponseWriter for the handler. The result implements
@@ -91,6 +95,10 @@ func (w *Writer) Unwrap() http.ResponseWriter { return w.next.ResponseWriter }
 func (w *Writer) SetWriteDeadline(t time.Time) error { return w.hooks.SetWriteDeadline(t) }
 
 func (w *Writer) WriteHeader(status int) {
+	if w.discarding || w.handler != nil && !w.Written() && LateError(w.handler, status, w.Header()) {
+		w.discarding = true
+		return
+	}
 	w.hooks.WriteHeader(status)
 	if !Informational(status) {
 		w.commit(status)
@@ -98,6 +106,9 @@ func (w *Writer) WriteHeader(status int) {
 }
 
 func (w *Writer) Write(p []byte) (int, error) {
+	if w.discarding {
+		return len(p), nil
+	}
 	w.writing.Store(true)
 	n, err := w.hooks.Write(p)
 	w.wrote(n)
@@ -105,6 +116,9 @@ func (w *Writer) Write(p []byte) (int, error) {
 }
 
 func (w *Writer) WriteString(s string) (int, error) {
+	if w.discarding {
+		return len(s), nil
+	}
 	w.writing.Store(true)
 	n, err := w.hooks.WriteString(s)
 	w.wrote(n)
@@ -112,6 +126,9 @@ func (w *Writer) WriteString(s string) (int, error) {
 }
 
 func (w *Writer) ReadFrom(src io.Reader) (int64, error) {
+	if w.discarding {
+		return io.Copy(io.Discard, src)
+	}
 	w.writing.Store(true)
 	n, err := w.hooks.ReadFrom(src)
 	w.writing.Store(false)
@@ -122,6 +139,9 @@ func (w *Writer) ReadFrom(src io.Reader) (int64, error) {
 }
 
 func (w *Writer) FlushError() error {
+	if w.discarding {
+		return nil
+	}
 	if w.canFlush = w.canFlush || supports[http.Flusher](w) || supports[errorFlusher](w); !w.canFlush {
 		return http.ErrNotSupported
 	}
