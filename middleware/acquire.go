@@ -21,7 +21,7 @@ func (req *request) lockOptions() lock.Options {
 	}
 	switch {
 	case req.inProgress() && !req.joinable:
-		return queueBehind(o, 0) // one try shows whether the earlier attempt is still running
+		return queueBehind(o, 0) // the earlier attempt probably holds the key; see queuesForClaim
 	case !req.inProgress() && g.grace > 0: // a retry that will not run must not interrupt
 		o.Wait, o.Interrupt = g.grace, true
 	}
@@ -48,6 +48,9 @@ func (req *request) acquire(o lock.Options) (err error) {
 	}
 	started := req.elapsed()
 	req.lease, err = req.waitForKey(s, o)
+	if errors.Is(err, lock.ErrBusy) && req.queuesForClaim(s) {
+		req.lease, err = req.waitForKey(s, queueBehind(o, g.acquire.Wait))
+	}
 	if is[*lock.SameError](err) && (req.run == nil || !g.sharer.Across()) {
 		// An equal request has the key, and this request cannot follow it.
 		req.waited, o.Except = true, []string{lock.AnyRun}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/outage"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -15,6 +16,7 @@ type entry struct {
 	Entry
 	detach     time.Duration // Plan.Detach
 	inProgress bool          // whether an earlier attempt with this Idempotency-Key has a claim
+	claimFence uint64        // fence of that claim, or 0 if the Recorder does not report it
 }
 
 // lookUp answers the request from its record, without the lock. If done is false,
@@ -32,6 +34,9 @@ func (req *request) lookUp() (out outcome, done bool) {
 		return req.replayed(err), true
 	case errors.Is(err, ErrInProgress):
 		req.entry.inProgress = req.entry.Keyed
+		if claimed, ok := errors.AsType[*stores.ClaimedError](err); ok {
+			req.entry.claimFence = claimed.Fence
+		}
 	case errors.Is(err, ErrNoRecord):
 	case req.r.Context().Err() != nil, !req.mayRunUnrecorded(err):
 		return req.rejectShared(err), true

@@ -18,7 +18,7 @@ import (
 // with different Idempotency-Keys are never equal. The guard rejects a retry as:
 //
 //   - [Reused] if it differs from the first attempt (see [Fingerprint] and [WithCaller]);
-//   - [InProgress] if the first attempt has not finished and the key is locked, unless
+//   - [InProgress] if the first attempt has not finished and still holds the key, unless
 //     the retry can follow it (see [WithJoin]);
 //   - [OutcomeUnknown] or [CutShort] if the first attempt left no complete response.
 //

@@ -63,6 +63,15 @@ func (in Inspector) Inspect(ctx context.Context, q lock.Query) (lock.Page, error
 	return page, nil
 }
 
+// Holder returns the state of one key.
+func (in Inspector) Holder(ctx context.Context, key string) (listing.Holder, error) {
+	if err := in.locker.checkAvailable(); err != nil {
+		return listing.Holder{}, err
+	}
+	holders, err := in.lister.Holders(ctx, []string{key})
+	return holders[key], err
+}
+
 // InterruptLease implements [lock.Inspector].
 func (in Inspector) InterruptLease(ctx context.Context, id string) (bool, error) {
 	return in.withClaim(ctx, id, func(ctx context.Context, c Claim) error {

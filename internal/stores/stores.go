@@ -45,9 +45,10 @@ type Provider struct {
 }
 
 type source struct {
-	kind   Kind
-	open   func() (Set, error) // nil if there is nothing to open, or after it has succeeded
-	memory sync.Map            // reflect.Type to the store of that type
+	kind    Kind
+	open    func() (Set, error) // nil if there is nothing to open, or after it has succeeded
+	memory  sync.Map            // reflect.Type to the store of that type
+	holders holderReader
 
 	mu     sync.Mutex
 	set    Set

@@ -39,6 +39,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/listing"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/internal/turn"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -60,6 +61,10 @@ var _ lock.Locker = (*Locker)(nil)
 func New() *Locker {
 	l := new(Locker)
 	stores.Provide(&l.storeProvider, stores.Memory, nil)
+	stores.ProvideHolder(&l.storeProvider, func(_ context.Context, key string) (listing.Holder, error) {
+		_, h := l.holder(key)
+		return h, nil
+	})
 	return l
 }
 

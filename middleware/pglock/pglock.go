@@ -18,6 +18,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgxpool"
 
+	"github.com/reqlock/reqlock/internal/listing"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -66,6 +67,10 @@ func New(pool *pgxpool.Pool, opts ...Option) (*Locker, error) {
 	})
 	l.backend = startBackend(l.workers, db, c)
 	l.core = lockcore.New(l.backend, lockcore.Config{Name: "pglock", Observer: c.observer, Timeout: c.timeout})
+	stores.ProvideHolder(&l.storeProvider, func(ctx context.Context, key string) (listing.Holder, error) {
+		row, err := l.backend.read(ctx, key)
+		return row.Holder, err
+	})
 	return l, nil
 }
 

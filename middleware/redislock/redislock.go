@@ -103,6 +103,7 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 		cancel:       cancel,
 	}
 	stores.Provide(&l.storeProvider, stores.Redis, l.storeSet)
+	stores.ProvideHolder(&l.storeProvider, l.locks.Holder)
 	router.Start()
 	return l, nil
 }
@@ -133,6 +134,7 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 		cancel:       cancel,
 	}
 	stores.Provide(&l.storeProvider, stores.Redis, l.storeSet)
+	stores.ProvideHolder(&l.storeProvider, l.locks.Holder)
 	quorum.Start()
 	return l, nil
 }

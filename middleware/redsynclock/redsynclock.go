@@ -88,6 +88,7 @@ func newLocker(clients []redis.UniversalClient, c config) *Locker {
 	core := lockcore.New(b, lockcore.Config{Name: "redsynclock", Observer: c.observer, Timeout: timeout})
 	l := &Locker{core: core, backend: b, expiries: c.watchExpiries(clients[0])}
 	stores.Provide(&l.storeProvider, stores.Redis, func() (stores.Set, error) { return c.openStores(clients) })
+	stores.ProvideHolder(&l.storeProvider, core.Inspector(b).Holder)
 	return l
 }
 

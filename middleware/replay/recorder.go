@@ -171,7 +171,7 @@ func (rec *Recorder) answer(w http.ResponseWriter, r *http.Request, e middleware
 	case !was.matches(e):
 		return denied(middleware.Reused)
 	case found.Fence != 0:
-		return middleware.ErrInProgress
+		return &stores.ClaimedError{Err: middleware.ErrInProgress, Fence: found.Fence}
 	case was.needsRepair():
 		return rec.rejectUnknown(r.Context(), e, middleware.Reason(was.reason))
 	case was.state == tombstone:

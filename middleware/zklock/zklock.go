@@ -56,6 +56,7 @@ func New(servers []string, opts ...Option) (*Locker, error) {
 	b := newBackend(c)
 	l := &Locker{core: lockcore.New(b, lockcore.Config{Name: "zklock", Observer: c.observer, Timeout: c.timeout}), backend: b}
 	stores.Provide(&l.storeProvider, stores.ZooKeeper, nil)
+	stores.ProvideHolder(&l.storeProvider, l.core.Inspector(b).Holder)
 	return l, nil
 }
 

@@ -43,15 +43,30 @@ func (l *Locker) Inspect(ctx context.Context, q lock.Query) (lock.Page, error) {
 		if !held {
 			continue
 		}
-		if h.Fence >= FenceBlock {
-			h.Fence -= FenceBlock - 1 // the counter is the block's last fence
-		}
+		h.Fence = firstOfBlock(h.Fence)
 		key := wire.Untag(tag)
 		// The head of the local queue is the holder, or is already counted by Redis.
 		h.Waiters += max(l.local.Ahead(queueKey{key: key})-1, 0)
 		page.Keys = append(page.Keys, h.Describe(key, tag))
 	}
 	return page, nil
+}
+
+// Holder returns the state of one key. After local hand-offs, the Fence is that of the first holder.
+func (l *Locker) Holder(ctx context.Context, key string) (listing.Holder, error) {
+	tag := wire.Tag(key)
+	holders, err := l.readHolders(ctx, []string{tag})
+	h := holders[tag]
+	h.Fence = firstOfBlock(h.Fence)
+	return h, err
+}
+
+// firstOfBlock converts the fence counter, which is the last fence of a block.
+func firstOfBlock(counter uint64) uint64 {
+	if counter < FenceBlock {
+		return counter
+	}
+	return counter - (FenceBlock - 1)
 }
 
 // InterruptLease implements lock.Inspector.
