@@ -15,6 +15,7 @@ const (
 	duplicateStatement    = "42P05"
 	undefinedStatement    = "26000"
 	lockNotAvailable      = "55P03"
+	raiseException        = "P0001"
 )
 
 var (

@@ -15,23 +15,40 @@ import (
 // migrationLock is the ID of the advisory lock that serializes Migrate: "reqlock" in ASCII.
 const migrationLock int64 = 0x7265716c6f636b
 
+// checkTablesSQL fails unless all migrations have been applied. %[1]s is the table of the locks,
+// and %[2]s that of the records.
+const checkTablesSQL = `
+SELECT l.id, l.key, l.token, l.fence, l.acquired_at, l.expires_at, l.took_over, l.interrupted, l.contended,
+	r.id, r.state, r.fence, r.data, r.expires_at
+FROM %[1]s l, %[2]s r LIMIT 0`
+
 // A released file must keep its name and content. Each file must be safe to run twice,
-// because another migration tool may have applied it.
+// because another migration tool may have applied it. A new file also needs a copy in
+// upmigrations, and its columns in checkTablesSQL.
 //
-//go:embed migrations/*.sql
+//go:embed migrations/*.sql upmigrations/*.sql
 var migrationFiles embed.FS
 
-// Migrations returns the SQL files that [Migrate] applies, for use with another
-// migration tool. Apply them in the order of their names. They create their tables in
-// the first schema of search_path.
+// Migrations returns the plain SQL files that [Migrate] applies. Apply them in the order of
+// their names. They create their tables in the first schema of search_path. For goose and
+// golang-migrate, use [UpMigrations].
 func Migrations() fs.FS {
 	files, _ := fs.Sub(migrationFiles, "migrations") // Sub fails only for an invalid path
 	return files
 }
 
+// UpMigrations returns the files of [Migrations] in a form that both goose and golang-migrate
+// read. Give the tool a separate version table for them, because their numbers start at 1. There
+// are no down migrations, because a retry would run again if its record were deleted.
+func UpMigrations() fs.FS {
+	files, _ := fs.Sub(migrationFiles, "upmigrations") // Sub fails only for an invalid path
+	return files
+}
+
 // Migrate creates or upgrades the tables in one transaction. Several processes can call
-// it concurrently. It records the applied files in the table reqlock_migrations. If no
-// file is missing, Migrate only needs the right to read that table.
+// it concurrently. It records the applied files in the table reqlock_migrations. If the
+// tables are up to date, Migrate only needs the right to read them, even if another tool has
+// created them.
 func Migrate(ctx context.Context, pool *pgxpool.Pool, opts ...Option) error {
 	c, err := newConfig(opts)
 	if pool == nil {
@@ -50,6 +67,13 @@ func Migrate(ctx context.Context, pool *pgxpool.Pool, opts ...Option) error {
 		}
 		return applyMigrations(ctx, tx)
 	})
+	if sqlState(err) == insufficientPrivilege {
+		_, unusable := pool.Exec(ctx, fmt.Sprintf(checkTablesSQL, c.table("reqlock_locks"), c.table("reqlock_records")))
+		if unusable == nil {
+			return nil
+		}
+		err = fmt.Errorf("%w, and the tables are not ready (%v): migrate as a role with CREATE, and grant this role the use of the tables", err, unusable)
+	}
 	if err != nil {
 		return fmt.Errorf("pglock: migrate: %w", explain(err))
 	}

@@ -4,6 +4,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"io/fs"
+	"strings"
 	"sync"
 	"testing"
 
@@ -62,4 +63,37 @@ func TestRoleWithoutDDLRights(t *testing.T) {
 	pool := migrated(t, url+"&user="+role+"&password="+role, schema)
 	require.NoError(t, hold(t, open(t, pool, schema), "key").Release(t.Context()))
 	require.ErrorContains(t, pglock.Migrate(t.Context(), pool, pglock.WithSchema("other")), "permission denied")
+}
+
+func TestMigrateAcceptsTablesThatAnotherRoleCreatedByHand(t *testing.T) {
+	t.Parallel()
+	url, role := pgtest.Database(t), rand.Text()
+	pgtest.Exec(t, url, fmt.Sprintf(`
+		CREATE ROLE %[1]q LOGIN PASSWORD '%[1]s';
+		CREATE SCHEMA reqlock;
+		GRANT USAGE ON SCHEMA reqlock TO %[1]q;
+		ALTER DEFAULT PRIVILEGES GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO %[1]q`, role))
+	app, schema := pgtest.Pool(t, url+"&user="+role+"&password="+role), pglock.WithSchema("reqlock")
+	names, err := fs.Glob(pglock.Migrations(), "*")
+	require.NoError(t, err)
+	for _, name := range names {
+		require.ErrorContains(t, pglock.Migrate(t.Context(), app, schema), "permission denied", "%s is missing", name)
+		sql, err := fs.ReadFile(pglock.Migrations(), name)
+		require.NoError(t, err)
+		pgtest.Exec(t, url+"&search_path=reqlock", string(sql))
+	}
+	require.NoError(t, pglock.Migrate(t.Context(), app, schema))
+}
+
+func TestUpMigrationsContainEveryMigration(t *testing.T) {
+	t.Parallel()
+	names, err := fs.Glob(pglock.Migrations(), "*")
+	require.NoError(t, err)
+	for _, name := range names {
+		plain, err := fs.ReadFile(pglock.Migrations(), name)
+		require.NoError(t, err)
+		up, err := fs.ReadFile(pglock.UpMigrations(), strings.TrimSuffix(name, ".sql")+".up.sql")
+		require.NoError(t, err)
+		require.Equal(t, "-- +goose Up\n"+string(plain), string(up))
+	}
 }

@@ -1,5 +1,17 @@
-// Package pglock is a [lock.Locker] on PostgreSQL. Call [Migrate] to create its tables,
-// and then [New]. replay.For keeps the records of responses in the same database.
+// Package pglock keeps locks and recorded responses in PostgreSQL.
+//
+// Call [Migrate] to create the tables, and then [New]. Pass the [Locker] to a guard, to a preset
+// such as preset.Payments, or to replay.For. To commit a response together with the handler's
+// changes, pass the transaction to replay.Save through [Tx] (pgx), [SQLTx] (database/sql) or
+// [ORMTx] (GORM and sqlx).
+//
+// # Plumbing
+//
+// Most applications do not need the other names. [NewStore] keeps records in PostgreSQL without a
+// Locker of this package, and only the library calls the methods of a [Store], except Close.
+// [UpMigrations] and [Migrations] are for other migration tools.
+//
+// # How it works
 //
 // A lease is a row that expires by the database's clock, and the row's version is the
 // fence. No connection or transaction stays open for a lease, so the Locker also works
@@ -76,7 +88,7 @@ func New(pool *pgxpool.Pool, opts ...Option) (*Locker, error) {
 
 // Acquire implements [lock.Locker].
 func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
-	return l.core.Acquire(ctx, key, o)
+	return l.core.Acquire(context.WithValue(ctx, grantedBy{key}, l.backend), key, o)
 }
 
 // Interrupt implements [lock.Locker]. A holder in this process is cancelled

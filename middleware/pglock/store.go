@@ -37,7 +37,7 @@ type (
 type Store struct {
 	*pendingWrites // a pointer, because the released Store is comparable
 	table          recordTable
-	lockTable      string
+	schema         *schemaName
 	workers        *workers
 
 	reads   *batcher[[]byte, map[string]readResult]
@@ -80,7 +80,7 @@ func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 		pendingWrites: new(pendingWrites),
 		queuedDrops:   new(sync.Map),
 		table:         recordTable{db: db, name: c.table("reqlock_records")},
-		lockTable:     c.table("reqlock_locks"),
+		schema:        newSchemaName(db, c),
 		workers:       newWorkers(),
 	}
 	// Each step of a request waits while a later step has a backlog.
