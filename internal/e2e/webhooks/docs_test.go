@@ -1,0 +1,22 @@
+package webhooks_test
+
+import (
+	"net/http"
+
+	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
+
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/preset"
+)
+
+// newGuard has the webhook code of docs/reference/retries.md.
+func newGuard(locks lock.Locker, verifier *standardwebhooks.Webhook) (*middleware.Guard, error) {
+	guard, err := preset.Webhook(locks, preset.WebhookConfig{
+		Source:  "billing",
+		EventID: keyfuncs.Header("Webhook-Id"),
+		Verify:  func(r *http.Request, body []byte) error { return verifier.Verify(body, r.Header) },
+	})
+	return guard, err
+}
