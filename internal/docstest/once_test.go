@@ -1,0 +1,65 @@
+package docstest_test
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/pgtest"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/once"
+	"github.com/reqlock/reqlock/middleware/pglock"
+	"github.com/reqlock/reqlock/middleware/replay"
+)
+
+// This file holds the code of docs/reference/once.md, and the repair in docs/reference/retries.md.
+
+var _ = repairPayment
+
+func repairPayment(ctx context.Context, recorder *replay.Recorder, locks lock.Locker, key, operationID string, charged bool, receipt replay.Response) error {
+	if charged {
+		return recorder.Resolve(ctx, locks, key, operationID, receipt) // retries get this replay.Response
+	}
+	return recorder.AllowRetry(ctx, locks, key, operationID) // the next retry runs
+}
+
+func onceSetup(locks lock.Locker) (*once.Runner, error) {
+	runner, err := once.New(locks, "invoices", 7*24*time.Hour, once.WithTransactions())
+	return runner, err
+}
+
+func onceConsume(ctx context.Context, runner *once.Runner, pool *pgxpool.Pool, messageID string) (int64, bool, error) {
+	invoice, replayed, err := once.Do(ctx, runner, messageID, func(ctx context.Context) (id int64, err error) {
+		err = pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
+			if err := tx.QueryRow(ctx, "INSERT INTO invoices DEFAULT VALUES RETURNING id").Scan(&id); err != nil {
+				return err
+			}
+			return once.Save(ctx, pglock.Tx(tx), id)
+		})
+		return id, err
+	})
+	return invoice, replayed, err
+}
+
+func TestOnceDocs(t *testing.T) {
+	db := pgtest.Database(t)
+	pool := pgtest.Pool(t, db)
+	require.NoError(t, pglock.Migrate(t.Context(), pool))
+	pgtest.Exec(t, db, "CREATE TABLE invoices (id serial)")
+	locks, err := pglock.New(pool, pglock.WithTimeout(testkit.LongTimeout))
+	require.NoError(t, err)
+	defer locks.Close()
+	runner, err := onceSetup(locks)
+	require.NoError(t, err)
+	for _, wantReplayed := range []bool{false, true} {
+		invoice, replayed, err := onceConsume(t.Context(), runner, pool, "message-42")
+		require.NoError(t, err)
+		require.EqualValues(t, 1, invoice)
+		require.Equal(t, wantReplayed, replayed)
+	}
+}
