@@ -103,6 +103,20 @@ func TestClusterRecords(t *testing.T) {
 	recordstest.Run(t, func(t *testing.T) records.Store { return open(t, cluster.Client()).Records() })
 }
 
+// The claim has replaced a record, so dropping the claim could let the operation run again.
+func TestQuorumKeepsARefusedReclaim(t *testing.T) {
+	t.Parallel()
+	servers, key := redistest.StartMasters(t, 3), "reqlock:{k}:replay:n"
+	for i, value := range []string{"w7 failed", "w8 other", "w8 other"} {
+		require.NoError(t, servers[i].Client().Set(t.Context(), key, value, 0).Err())
+	}
+	store := openQuorum(t, addrsOf(servers)).Records().(records.Reclaimer)
+	found, err := store.Reclaim(t.Context(), records.ID{Key: "k", Name: "n"}, records.Claim{Fence: 9, Data: "failed", Keep: time.Minute})
+	require.NoError(t, err)
+	require.Equal(t, &records.Record{Data: "other"}, found)
+	require.Eventually(t, func() bool { return servers[0].Client().Get(t.Context(), key).Val() == "c9 failed" }, testkit.LongTimeout, time.Millisecond)
+}
+
 func TestQuorumRecords(t *testing.T) {
 	t.Parallel()
 	servers := redistest.StartMasters(t, 3)
