@@ -6,6 +6,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/operation"
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -59,7 +60,7 @@ func (req *request) store(out *outcome) {
 	if req.claim.End(context.WithoutCancel(req.ctx), req.cause) {
 		out.partial = true
 	}
-	if claim, ok := req.claim.(operation.PendingClaim); ok && req.entry.Keyed {
+	if claim, ok := req.claim.(optional.PendingClaim); ok && req.entry.Keyed {
 		req.holder().pendingRecord.Store(claim.Pending())
 	}
 	if req.outer != nil && req.entry.detach > 0 && req.cause == context.Canceled {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/operation"
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/middleware/records"
 )
 
@@ -61,7 +62,7 @@ func (req *request) handlerContext() context.Context {
 	if e := req.entry; e != nil && e.Keyed {
 		ctx = operation.NewContext(ctx, records.ID{Key: e.Key, Name: e.Name})
 	}
-	rec, ok := req.guard.recorder.(operation.ContextRecorder[Claim])
+	rec, ok := req.guard.recorder.(optional.ContextRecorder[Claim])
 	if !ok || req.recordedByOuter() {
 		return ctx
 	}

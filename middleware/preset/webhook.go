@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/operation"
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -79,6 +80,8 @@ func succeeded(r replay.Response) bool { return r.Status >= 200 && r.Status <= 2
 
 // An eventRecorder keeps one record for each key of the guard, and ignores the Idempotency-Key.
 type eventRecorder struct{ *replay.Recorder }
+
+var _ optional.ContextRecorder[middleware.Claim] = eventRecorder{}
 
 func (eventRecorder) Plan(*http.Request) (middleware.Plan, error) {
 	return middleware.Plan{Records: true, Key: operation.PerKey, Detach: replay.DefaultDetach}, nil

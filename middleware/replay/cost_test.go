@@ -19,9 +19,9 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// A replay is one command, a first request five, and H8: those that share its response
+// A replay is one command, a first request five, and those that share its response
 // none.
-func TestH8_Commands(t *testing.T) {
+func TestNumberOfRedisCommands(t *testing.T) {
 	for _, joined := range []bool{false, true} {
 		t.Run(fmt.Sprint("join=", joined), func(t *testing.T) {
 			locks, server := openLocks(t)
@@ -74,8 +74,8 @@ func TestLookUpsAreShared(t *testing.T) {
 	s.requireRuns(1)
 }
 
-// H8: of those that follow one, on its pod and on another, none claims, writes or runs.
-func TestH8_FollowersWriteNothing(t *testing.T) {
+// Of those that follow one, on its pod and on another, none claims, writes or runs.
+func TestFollowersWriteNothing(t *testing.T) {
 	locks, server := openLocks(t)
 	gate := guardtest.NewGate()
 	defer gate.Open()

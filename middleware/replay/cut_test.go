@@ -40,8 +40,8 @@ func TestCutShort(t *testing.T) {
 			fmt.Fprint(w, "half")
 		}},
 		{"unfinished stream", events("data: {\"choices\":[{\"index\":0,\"finish_reason\":null}]}\n\n")},
-		{"A24 no finish_reason", events("data: {\"choices\":[{\"index\":0,\"finish_reason\":null}]}\n\ndata: [DONE]\n\n")},
-		{"A24 an error", events("data: {\"error\":{\"message\":\"upstream\"}}\n\n")},
+		{"no finish_reason", events("data: {\"choices\":[{\"index\":0,\"finish_reason\":null}]}\n\ndata: [DONE]\n\n")},
+		{"an error", events("data: {\"error\":{\"message\":\"upstream\"}}\n\n")},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -105,8 +105,8 @@ func TestStoppedHandlers(t *testing.T) {
 	}
 }
 
-// H23: the client hangs up, and finds the response when it comes again.
-func TestH23_ClientHangsUp(t *testing.T) {
+// The client hangs up, and finds the response when it comes again.
+func TestRetryAfterADisconnectGetsTheResponse(t *testing.T) {
 	t.Parallel()
 	for _, joined := range []bool{false, true} {
 		for _, large := range []bool{false, true} {

@@ -1,5 +1,6 @@
 // Package replay records responses and replays them to retries. A client that has
-// lost a response can repeat its request, and the handler does not run twice.
+// lost a response can repeat its request, and the handler does not run twice. Create
+// the Recorder with [For], or use package preset for payments and webhooks.
 //
 //	recorder, err := replay.For(locks, 24*time.Hour)
 //	…
@@ -14,7 +15,8 @@
 // The Recorder stores a claim before the handler starts, so two attempts never both
 // run. If a process is suspended until its lease expires, it cannot overwrite the
 // claim or the record of a later attempt. If the outcome of an attempt is unknown,
-// retries are rejected, unless [WithRepeatable] is set.
+// retries are rejected, unless [WithRepeatable] is set. An operator can repair such a
+// record; see [Recorder.State]. [OperationID] gives a provider an idempotency key.
 //
 // # Transactions
 //

@@ -57,7 +57,7 @@ func TestReplayIsExact(t *testing.T) {
 				_ = http.NewResponseController(w).Flush()
 			}
 		}},
-		{"H11 lines", "POST", func(w http.ResponseWriter, _ *http.Request) {
+		{"lines", "POST", func(w http.ResponseWriter, _ *http.Request) {
 			w.Header()["X-Lines"] = []string{"a, b", "c", "", "d,e"}
 			w.Header().Add("Outside", "of the handler")
 			w.Header().Add("Link", "</x>; rel=next")
@@ -78,7 +78,7 @@ func TestReplayIsExact(t *testing.T) {
 			w.WriteHeader(http.StatusNotModified)
 		}},
 		{"binary", "POST", func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(random(100_000)) }},
-		{"H27 declared", "POST", func(w http.ResponseWriter, _ *http.Request) {
+		{"declared", "POST", func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Content-Length", "100000")
 			_, _ = w.Write(random(100_000))
 		}},
@@ -136,7 +136,7 @@ func TestReplayIsExact(t *testing.T) {
 }
 
 // A response that is too large for the record is not run again, and not replayed in part.
-func TestH22_TooLargeIsSaid(t *testing.T) {
+func TestRetryOfATooLargeResponseIsRejected(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		locks, _ := openLocks(t)
 		p.locks = locks
@@ -193,11 +193,11 @@ func TestStreamsReplayFrameByFrame(t *testing.T) {
 }
 
 // What is not to be replayed is not.
-func TestH22_SomeHeadersAreNotReplayed(t *testing.T) {
+func TestSomeHeadersAreNotReplayed(t *testing.T) {
 	s := serve(t, setup{handler: func(w http.ResponseWriter, r *http.Request) {
 		h := w.Header()
-		h.Set("Access-Control-Allow-Origin", "https://first.example") // H1
-		h.Add("Set-Cookie", "a=b")                                    // H2
+		h.Set("Access-Control-Allow-Origin", "https://first.example")
+		h.Add("Set-Cookie", "a=b")
 		h.Set("Www-Authenticate", "Basic")
 		h.Set("X-Kept", "yes")
 		h.Set("Connection", "X-Mine")

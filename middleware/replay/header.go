@@ -18,7 +18,7 @@ func isMomentary(name string) bool {
 	return name == ReplayedHeader || name == middleware.RoleHeader || transcript.Momentary(name)
 }
 
-// storedTrailer returns what is kept of a trailer.
+// storedTrailer returns the fields of a trailer that a record keeps.
 func storedTrailer(t http.Header) http.Header {
 	t = maps.Clone(t)
 	maps.DeleteFunc(t, func(name string, _ []string) bool {

@@ -10,9 +10,9 @@ import (
 	"github.com/reqlock/reqlock/internal/transcript"
 )
 
-// H1 H22 H27: what is of one client, one moment or one connection is not kept, be it set,
+// What is of one client, one moment or one connection is not kept, be it set,
 // added or deleted, and however its name is written.
-func TestH1_H22_H27_StoredHeader(t *testing.T) {
+func TestStoredHeaderOmitsMomentaryHeaders(t *testing.T) {
 	left := []string{
 		"Set-Cookie", "WWW-Authenticate", "Proxy-Authenticate", "Authentication-Info", "Proxy-Authentication-Info",
 		"Access-Control-Allow-Origin", "Access-Control-Allow-Credentials", "Access-Control-Expose-Headers",
@@ -42,8 +42,8 @@ func TestH1_H22_H27_StoredHeader(t *testing.T) {
 	}
 }
 
-// H27: headers that Connection names are not kept either.
-func TestH27_NamedByConnection(t *testing.T) {
+// Headers that Connection names are not kept either.
+func TestHeadersNamedByConnectionAreNotStored(t *testing.T) {
 	c := storedHeader(transcript.ChangesOf(
 		http.Header{"Connection": {"close, x-one", " X-Two ,"}, "X-One": {"1"}, "X-Three": {"3"}},
 		http.Header{"connection": {"X-FOUR"}, "X-Two": {"2"}, "x-four": {"4"}, "X-Five": {"5"}},
@@ -55,8 +55,8 @@ func TestH27_NamedByConnection(t *testing.T) {
 	require.Equal(t, []string{"X-Six"}, deleted)
 }
 
-// H11: lines stay what they are, in their order, through a record too.
-func TestH11_LinesStay(t *testing.T) {
+// Lines stay what they are, in their order, through a record too.
+func TestHeaderLinesKeepTheirOrder(t *testing.T) {
 	lines := http.Header{
 		"Link":         {"</a>; rel=next", "</b>; rel=prev, </c>; rel=up", "</a>; rel=next"},
 		"Warning":      {"", "199 - \"a, b\"", " "},

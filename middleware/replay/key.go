@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// maxKey is how many characters an Idempotency-Key may have.
+// maxKey is the maximum length of an Idempotency-Key.
 const maxKey = 255
 
 // parameters matches the parameters of a structured field item (RFC 9651, section 3.1.2).
@@ -32,7 +32,7 @@ func parseKey(lines []string) (key string, err error) {
 	case len(lines) > 1:
 		return "", errors.New("there is more than one Idempotency-Key")
 	}
-	line := strings.Trim(lines[0], " ") // HTTP/1 takes them off, HTTP/2 does not
+	line := strings.Trim(lines[0], " ") // net/http trims the spaces only for HTTP/1.
 	if text, quoted := strings.CutPrefix(line, `"`); quoted {
 		key, err = unquote(text)
 	} else {

@@ -76,9 +76,9 @@ func TestKeyWithABrokenBody(t *testing.T) {
 	s.requireRuns(0)
 }
 
-// H21 A27: an Idempotency-Key is the user's, and goes for one path and method; with another
+// An Idempotency-Key is the user's, and goes for one path and method; with another
 // body it is refused.
-func TestH21_A27_KeysAreScoped(t *testing.T) {
+func TestIdempotencyKeysAreScoped(t *testing.T) {
 	locks, _ := openLocks(t)
 	s := serve(t, setup{handler: counting(), locks: locks})
 	require.Equal(t, "run 1 of a", s.get(key("k"), body("a")).Text)
@@ -99,8 +99,8 @@ func TestH21_A27_KeysAreScoped(t *testing.T) {
 	require.NotEmpty(t, guardtest.Of[lock.Replayed](&s.seen))
 }
 
-// H26: what says more of the moment than of the request is not kept.
-func TestH26_StorableStatuses(t *testing.T) {
+// What says more of the moment than of the request is not kept.
+func TestStorableStatuses(t *testing.T) {
 	for status, want := range map[int]bool{
 		200: true, 201: true, 204: true, 302: true, 400: true, 402: true, 404: true, 410: true, 422: true, 499: true,
 		401: false, 403: false, 408: false, 409: false, 425: false, 429: false, 500: false, 502: false, 503: false, 504: false,

@@ -10,7 +10,7 @@ import (
 	"github.com/reqlock/reqlock/internal/memrecords"
 )
 
-// An Option changes how a [Recorder] works. Where one is given twice the last wins.
+// An Option configures a [Recorder]. If an option is repeated, the last one applies.
 type Option func(*config) error
 
 type config struct {
@@ -37,7 +37,7 @@ const (
 	DefaultBytes       = 64 << 20 // bytes
 )
 
-// minKeep is what a client needs for a retry, at least.
+// minKeep is the shortest lifetime in which a client can retry.
 const minKeep = time.Second
 
 func newConfig(keep time.Duration, opts []Option) (config, error) {
@@ -59,7 +59,7 @@ func newConfig(keep time.Duration, opts []Option) (config, error) {
 	return c, errors.Join(errs...)
 }
 
-// fitMemory makes sure that the store in this process can hold two records of the largest size.
+// fitMemory checks that the store in this process can hold two records of the largest size.
 func (c *config) fitMemory() error {
 	if c.bytes < 2*blocks.MaxStored {
 		c.maxResponse.Elastic = false
@@ -80,14 +80,13 @@ func WithRequiredKey() Option {
 	}
 }
 
-// WithUnkeyed also records requests without an Idempotency-Key, and replays them for as
-// long as keep, which is usually short, to requests that ask for the same: those that are
-// equal as for middleware.WithJoin. The default is 0, which does not.
+// WithUnkeyed also records requests without an Idempotency-Key, and replays the response to equal
+// requests (see middleware.Fingerprint) for the duration keep, which is usually short. The default,
+// 0, records no such request.
 //
-// Not recorded is what is not for others: a response with Set-Cookie, with Cache-Control:
-// private or no-store, or with Vary: * or User-Agent; and what could not be shared with
-// middleware.WithJoin. Handlers stop when their client leaves, as they do without a
-// Recorder, and where one is cut off the next request runs another.
+// A response is not recorded if it has Set-Cookie, Cache-Control: private or no-store, or Vary: *
+// or User-Agent, or if middleware.WithJoin could not share it. A disconnect cancels the handler
+// of such a request. If the handler is stopped, the next request runs it again.
 func WithUnkeyed(keep time.Duration) Option {
 	return func(c *config) error {
 		c.unkeyed = keep
@@ -98,18 +97,19 @@ func WithUnkeyed(keep time.Duration) Option {
 	}
 }
 
-// WithDetach sets for how long the handler of a request with an Idempotency-Key goes on
-// when its client has left, so that there is a response for the client's next attempt. Its
-// context ends after that. The default is [DefaultDetach]; with 0 it ends with the client,
-// as it does without a Recorder, and a client that leaves has its Idempotency-Key answered as
-// middleware.CutShort. A context that a middleware cancels without a cause is taken
-// for a client that has left; what else ends the request's context ends the handler's at
-// once. A handler that ignores its context holds the key until it returns.
-func WithDetach(most time.Duration) Option {
+// WithDetach sets how long the handler of a request with an Idempotency-Key continues after its
+// client has disconnected, so that the retry finds a response. The handler's context is then
+// cancelled. The default is [DefaultDetach]. With 0, a disconnect cancels the context immediately,
+// and retries are rejected as middleware.CutShort.
+//
+// If middleware cancels the request's context without a cause, that counts as a disconnect. Any
+// other cancellation reaches the handler immediately. A handler that ignores its context holds the
+// key until it returns.
+func WithDetach(limit time.Duration) Option {
 	return func(c *config) error {
-		c.detach = most
-		if most < 0 {
-			return fmt.Errorf("WithDetach: %v: must not be negative", most)
+		c.detach = limit
+		if limit < 0 {
+			return fmt.Errorf("WithDetach: %v: must not be negative", limit)
 		}
 		return nil
 	}
@@ -149,10 +149,9 @@ func WithMemory(entries int, bytes int64) Option {
 	}
 }
 
-// WithRepeatable says that it is safe to run a handler again of which nobody knows what it
-// did: that of a process that has died, one that was cut off, or that has panicked. The
-// next request with the same Idempotency-Key then runs it, rather than being turned away
-// as middleware.OutcomeUnknown or middleware.CutShort.
+// WithRepeatable declares that the handler is safe to run again when its outcome is unknown: its
+// process died, it was stopped, or it panicked. The next request with the same Idempotency-Key then
+// runs the handler, instead of being rejected as middleware.OutcomeUnknown or middleware.CutShort.
 func WithRepeatable() Option {
 	return func(c *config) error {
 		c.repeatable = true
@@ -177,10 +176,11 @@ func WithTransactions() Option {
 	}
 }
 
-// WithStorable sets which responses are kept. After one that is not, the next request with
-// the same Idempotency-Key runs the handler again. The default is [Storable]. f is called
-// concurrently, once for each handler that was not cut off, and without a body where that
-// is too large.
+// WithStorable sets the function that decides whether a response is recorded. If f returns false,
+// the next request with the same Idempotency-Key runs the handler again. The default is [Storable].
+//
+// The Recorder calls f concurrently, once for each handler that was not stopped. If the body is too
+// large to record, f receives no body.
 func WithStorable(f func(Response) bool) Option {
 	return func(c *config) error {
 		c.storable, c.hasHooks = f, true
@@ -191,8 +191,8 @@ func WithStorable(f func(Response) bool) Option {
 	}
 }
 
-// Storable is what [WithStorable] replaces: the statuses 200 to 499, but for 401, 403, 408,
-// 409, 425 and 429, which say more of the moment than of the request.
+// Storable is the default for [WithStorable]. It reports true for the statuses 200 to 499, except
+// 401, 403, 408, 409, 425 and 429, because a retry can succeed after those.
 func Storable(r Response) bool {
 	switch r.Status {
 	case http.StatusUnauthorized, http.StatusForbidden, http.StatusRequestTimeout, http.StatusConflict,
@@ -203,13 +203,13 @@ func Storable(r Response) bool {
 	}
 }
 
-// WithComplete sets which responses are whole, of those that [WithStorable] would have
-// kept. Of one that is not, nothing is kept but that: a request with the same
-// Idempotency-Key is turned away as middleware.CutShort. The default is [Complete]. f is
-// called concurrently.
+// WithComplete sets the function that decides whether a storable response (see [WithStorable]) is
+// complete. If f returns false, the response is not recorded, and retries with the same
+// Idempotency-Key are rejected as middleware.CutShort. The default is [Complete]. The Recorder
+// calls f concurrently.
 //
-// A response that has less than its Content-Length, and one whose handler was cut off or
-// has panicked, is never whole.
+// A response is never complete if it is shorter than its Content-Length, or if its handler was
+// stopped or panicked.
 func WithComplete(f func(Response) bool) Option {
 	return func(c *config) error {
 		c.complete, c.hasHooks = f, true

@@ -15,6 +15,7 @@ import (
 	"github.com/reqlock/reqlock/internal/memrecords"
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/operation"
+	"github.com/reqlock/reqlock/internal/optional"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -22,8 +23,10 @@ import (
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
-// A Recorder stores responses for [middleware.WithReplay]. Create it with [For] or
-// [NewWithStore]. It is safe for concurrent use.
+// A Recorder stores responses for [middleware.WithReplay]. Create it with [For]. It is safe for
+// concurrent use.
+//
+// Applications call only State, Resolve and AllowRetry. The other methods are for the guard.
 type Recorder struct {
 	config
 	placement
@@ -36,11 +39,10 @@ type Recorder struct {
 
 type placement = stores.Placement
 
-// The guard finds the methods of the last two interfaces by type assertions.
 var (
-	_ middleware.Recorder                         = (*Recorder)(nil)
-	_ operation.ContextRecorder[middleware.Claim] = (*Recorder)(nil)
-	_ operation.PendingClaim                      = (*claim)(nil)
+	_ middleware.Recorder                        = (*Recorder)(nil)
+	_ optional.ContextRecorder[middleware.Claim] = (*Recorder)(nil)
+	_ optional.PendingClaim                      = (*claim)(nil)
 )
 
 // For returns a Recorder in the store of l: Redis for redislock and redsynclock, PostgreSQL for
@@ -72,8 +74,8 @@ func For(l lock.Locker, keep time.Duration, opts ...Option) (*Recorder, error) {
 	return newRecorder(c, set.Records, kind), nil
 }
 
-// New is like [For], but panics if an argument is invalid. If locks is nil, records stay in
-// this process; see [WithMemory].
+// New is like [For], but accepts only redislock and panics if an argument is invalid. If locks is
+// nil, records stay in this process; see [WithMemory]. Prefer For.
 func New(locks *redislock.Locker, keep time.Duration, opts ...Option) *Recorder {
 	c, err := newConfig(keep, opts)
 	if locks == nil {

@@ -16,8 +16,8 @@ import (
 
 var unkeyed = []replay.Option{replay.WithUnkeyed(time.Minute)}
 
-// A9: the answer to the same prompt is the same user's only.
-func TestA9_SamePromptOfAnotherUser(t *testing.T) {
+// The answer to the same prompt is the same user's only.
+func TestSamePromptOfAnotherUserIsNotReplayed(t *testing.T) {
 	locks, _ := openLocks(t)
 	for _, joined := range []bool{false, true} {
 		p := setup{handler: counting(), opts: unkeyed}

@@ -1,0 +1,74 @@
+package replay_test
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"net/http"
+	"net/http/httptest"
+	"time"
+
+	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/replay"
+)
+
+func ExampleFor() {
+	locks := memlock.New() // in production: pglock.New, redislock.New or redsynclock.New
+	recorder, err := replay.For(locks, 24*time.Hour)
+	if err != nil {
+		log.Fatal(err)
+	}
+	guard := httplock.New(locks, keyfuncs.Path, middleware.WithReplay(recorder))
+	pay := guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Println("charging the card")
+		w.WriteHeader(http.StatusCreated)
+	}))
+
+	for range 2 {
+		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/orders/42", nil)
+		r.Header.Set("Idempotency-Key", "8e03978e")
+		pay.ServeHTTP(w, r)
+		fmt.Println(w.Code, w.Header()[replay.ReplayedHeader])
+	}
+	// Output:
+	// charging the card
+	// 201 []
+	// 201 [true]
+}
+
+func ExampleRecorder_Resolve() {
+	ctx, locks := context.Background(), memlock.New()
+	recorder, err := replay.For(locks, 24*time.Hour)
+	if err != nil {
+		log.Fatal(err)
+	}
+	var operationID string // in production: from the log
+	guard := httplock.New(locks, keyfuncs.Path, middleware.WithReplay(recorder))
+	pay := guard(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		operationID, _ = replay.OperationID(r.Context())
+		panic("a bug after the call to the provider")
+	}))
+	post := func() {
+		defer func() { _ = recover() }()
+		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/orders/42", nil)
+		r.Header.Set("Idempotency-Key", "8e03978e")
+		pay.ServeHTTP(w, r)
+		fmt.Println(w.Code)
+	}
+	post() // panics
+	post()
+
+	// The provider confirms the charge.
+	fmt.Println(recorder.State(ctx, locks, "/orders/42", operationID))
+	if err := recorder.Resolve(ctx, locks, "/orders/42", operationID, replay.Response{Status: http.StatusCreated}); err != nil {
+		log.Fatal(err)
+	}
+	post()
+	// Output:
+	// 409
+	// outcome_unknown <nil>
+	// 201
+}
