@@ -141,6 +141,14 @@ func (req *request) callLocker(ctx context.Context, o lock.Options, nextWait tim
 // It returns the lease that the handler finds in its context.
 func (req *request) supervise(ctx context.Context, lease lock.Lease) lock.Lease {
 	req.ctx = ctx
+	if req.tenant != "" { // takeSlot calls limitHandler after its wait
+		return lease
+	}
+	return req.limitHandler(ctx, lease)
+}
+
+func (req *request) limitHandler(ctx context.Context, lease lock.Lease) lock.Lease {
+	req.ctx = ctx
 	if req.guard.maxHold > 0 {
 		req.limit = req.guard.limitHold(ctx, lease)
 		req.ctx, lease = req.limit.ctx, req.limit

@@ -124,8 +124,15 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	if err := req.planQuota(); err != nil {
 		return req.reject(err)
 	}
+	if err := req.planSlot(); err != nil {
+		return req.reject(err)
+	}
 	defer req.release(&out)
 	if err := req.acquire(o); err != nil {
+		return req.reject(err)
+	}
+	defer req.releaseSlot()
+	if err := req.takeSlot(); err != nil {
 		return req.reject(err)
 	}
 	req.shareTap()
@@ -135,6 +142,9 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	if out, done := req.claimRecord(); done {
 		return out
 	}
+	if req.tenant != "" && req.slot == nil { // the record that takeSlot found has expired since
+		return req.reject(deny(NoCapacity, "", nil))
+	}
 	defer req.endLog(&out) // runs after settle, which can write the last bytes
 	defer req.settle()
 	if err := req.reserve(); err != nil {
@@ -143,5 +153,6 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	if err := req.openLog(ctx); err != nil {
 		return req.reject(err)
 	}
+	defer req.releaseSlot() // the next request need not wait for the stores
 	return req.runHandler()
 }

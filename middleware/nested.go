@@ -23,6 +23,8 @@ type scope struct {
 
 	fallback *fallbackLease // nil unless the lease comes from the fallback
 
+	holdsSlot atomic.Bool // whether the request has a slot of the guard's pool
+
 	// Inner guards can set these fields, possibly from other goroutines.
 	pendingRecord           atomic.Pointer[pending.Signal] // write that must precede the release, or nil
 	innerRan, innerBypassed atomic.Bool                    // whether an inner guard has responded with, or without, its handler

@@ -17,7 +17,7 @@ import (
 // result is safe as a metric label.
 //
 // ctx must be the context of an Acquired, Denied, Abandoned, Released, Joined, Replayed,
-// Reserved or Settled event. For any other context, Route returns "".
+// SlotWaited, Reserved or Settled event. For any other context, Route returns "".
 func Route(ctx context.Context) string {
 	if d := telemetry.FromContext(ctx); d != nil {
 		return d.Route.Name
@@ -33,7 +33,11 @@ func (g *Guard) newDetails(r *http.Request) *telemetry.Details {
 	name := cmp.Or(g.route, ginctx.Route(r))
 	route, ok := g.routes.Load(name)
 	if !ok {
-		route, _ = g.routes.LoadOrStore(name, &telemetry.Route{Name: strings.ToValidUTF8(name, "\uFFFD")})
+		created := &telemetry.Route{Name: strings.ToValidUTF8(name, "\uFFFD")}
+		if g.slots != nil {
+			created.Pool = g.slots.Stats
+		}
+		route, _ = g.routes.LoadOrStore(name, created)
 	}
 	return &telemetry.Details{Route: route.(*telemetry.Route)}
 }

@@ -7,6 +7,7 @@ import (
 	"reflect"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/slotpool"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -36,6 +37,10 @@ type config struct {
 	noRole   bool
 
 	budgetReplaced bool // whether a WithQuota has replaced another Budget
+
+	slots    *slotpool.Pool
+	slotWait time.Duration
+	tenant   keyfuncs.Func
 
 	resumer      Resumer
 	streamCaller keyfuncs.Func // argument of WithResume
@@ -96,8 +101,8 @@ func WithMaxQueue(n int) Option {
 }
 
 // WithMaxHold cancels the handler's context with [lock.ErrMaxHold] when the request
-// has held its key for d. The wait does not count. The default, 0, sets no limit.
-// Choose a limit above the duration of your slowest handler.
+// has held its key for d. The waits for the key and for a slot do not count. The default,
+// 0, sets no limit. Choose a limit above the duration of your slowest handler.
 //
 // The observer receives [lock.Overran] immediately, and reads and writes that are
 // blocked on the client fail. The key stays locked until the handler returns, so the

@@ -43,6 +43,10 @@ const (
 	QuotaFailed       Reason = "quota_failed"        // 500: the quota's subject or limits could not be determined
 )
 
+// NoCapacity is the reason for a request that got no slot, because the queue was full or the
+// wait has ended. Its status is 429. See [WithSlots].
+const NoCapacity Reason = "no_capacity"
+
 // The reasons for requests that resume a stream. See [WithResume].
 const (
 	BadEventID Reason = "bad_event_id" // 400: the Last-Event-ID is malformed
@@ -76,6 +80,7 @@ var reasons = map[Reason]struct {
 	BodyConsumed:      {http.StatusInternalServerError, "the server cannot check the Idempotency-Key of this request"},
 	BadEventID:        {http.StatusBadRequest, "the Last-Event-ID is malformed"},
 	StreamGone:        {http.StatusGone, "the stream cannot be resumed from this Last-Event-ID"},
+	NoCapacity:        {http.StatusTooManyRequests, "the service has no free capacity"},
 	RateLimited:       {http.StatusTooManyRequests, "the rate limit is exceeded"},
 	InsufficientQuota: {http.StatusTooManyRequests, "the quota is used up"},
 	UnknownModel:      {http.StatusBadRequest, "the requested model is not available"},

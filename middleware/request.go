@@ -8,6 +8,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/reqbody"
+	"github.com/reqlock/reqlock/internal/slotpool"
 	"github.com/reqlock/reqlock/internal/telemetry"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -48,6 +49,10 @@ type request struct {
 	limit      *limitedLease // nil without WithMaxHold
 	stalls     *stallWatch
 	unwatchRun func() bool // cancels the call of run.Stopped
+
+	// planSlot and takeSlot
+	tenant string           // "" if the request needs no slot from this guard
+	slot   *slotpool.Ticket // nil until granted
 
 	// claimRecord
 	claim Claim // nil if nothing will be stored

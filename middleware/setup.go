@@ -25,6 +25,10 @@ var (
 		Feature: degrade.Quota, Cause: "local_store",
 		Message: "the locks are shared but each process counts its own quota, so N pods allow N times the limit: use quota.For(locker, scopes)",
 	}
+	localSlots = degrade.Problem{
+		Feature: degrade.Slots, Cause: "local_store",
+		Message: "the locks are shared but each process has its own slots, so N pods allow N times the Size: pass a Redis Locker to slots.New",
+	}
 	localLocks = degrade.Problem{
 		Feature: degrade.Replay, Cause: "local_locks",
 		Message: "the records are shared but memlock locks only this process, so a retry on another pod can get a false outcome_unknown: " +
@@ -74,6 +78,7 @@ func (g *Guard) checkSetUp() {
 		warnIf(stores.PlacementOf(g.recorder) == stores.Local, localRecords)
 		warnIf(stores.PlacementOf(g.resumer) == stores.Local, localLogs)
 		warnIf(stores.PlacementOf(g.budget) == stores.Local, localBudget)
+		warnIf(g.slots != nil && g.slots.Fallback == nil, localSlots)
 	}
 	_, linksProcesses := g.locks.(runs.Linker)
 	warnIf(g.sharer != nil && g.sharer.Across() && !linksProcesses, foreignSharer)

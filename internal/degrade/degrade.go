@@ -23,6 +23,7 @@ const (
 	Resume Feature = "resume"
 	Quota  Feature = "quota"
 	Once   Feature = "once"
+	Slots  Feature = "slots"
 )
 
 // A Problem is one reason why a feature does not work. Declare it in a variable next to the

@@ -20,6 +20,7 @@ type Stage int
 const (
 	LookUp Stage = iota
 	Acquire
+	Slot
 	Claim
 	Reserve
 	ReadLog

@@ -12,6 +12,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/internal/runs"
+	"github.com/reqlock/reqlock/internal/slotpool"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
 )
@@ -34,8 +35,9 @@ type Set struct {
 	Records      records.Store
 	Reservations reservations.ScopedStore
 	Logs         runs.LogStore
+	Slots        *slotpool.Registry
 
-	Closer io.Closer // owner of the stores, if that is not the Locker
+	Closer io.Closer // called by Close; can be nil
 }
 
 // A Provider is embedded in each Locker of this module. Embedding it under an unexported alias

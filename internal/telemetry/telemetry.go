@@ -15,6 +15,14 @@ import (
 type Route struct {
 	Name    string       // valid UTF-8; empty if the router has no patterns
 	Waiting atomic.Int64 // number of requests that are acquiring their key
+	Pool    *Pool        // nil without middleware.WithSlots
+}
+
+// A Pool is the use of one pool of slots by this process.
+type Pool struct {
+	Name          string
+	Size          atomic.Int64 // size that applies to all processes together
+	Held, Waiting atomic.Int64
 }
 
 // Details describe a request at the time of an event.

@@ -13,8 +13,9 @@ type Observer func(context.Context, Event)
 // An Event is something that a guard or a Locker reports.
 //
 // A guard reports [Acquired], [Denied], [Abandoned], [Overran], [Released], [Joined],
-// [Replayed], [Reserved], [Settled], [Unprotected], [FallbackBegan] and [FallbackEnded]. A Locker
-// reports [Lost], [Expired], [BackendFailed], [BackendRecovered] and [KeptBack]. Both report [Degraded].
+// [Replayed], [SlotWaited], [Reserved], [Settled], [Unprotected], [FallbackBegan] and
+// [FallbackEnded]. A Locker reports [Lost], [Expired], [BackendFailed], [BackendRecovered] and
+// [KeptBack]. Both report [Degraded].
 type Event interface{ event() }
 
 type (
@@ -70,6 +71,15 @@ type (
 		Key  string
 		Took time.Duration // time from arrival to the end of the response
 		Err  error         // the reason why the response was aborted, or nil
+	}
+
+	// SlotWaited reports the end of a request's wait for a slot, even if a slot was free
+	// immediately. See middleware.WithSlots.
+	SlotWaited struct {
+		Key  string
+		Pool string // name of the pool
+		Wait time.Duration
+		Err  error // nil if the request has a slot
 	}
 
 	// Reserved reports that quota was reserved for a request.
@@ -159,6 +169,7 @@ func (Overran) event()          {}
 func (Released) event()         {}
 func (Joined) event()           {}
 func (Replayed) event()         {}
+func (SlotWaited) event()       {}
 func (Reserved) event()         {}
 func (Settled) event()          {}
 func (FallbackBegan) event()    {}

@@ -26,6 +26,7 @@ var logged = []struct {
 	{lock.Denied{Reason: "key_failed", Err: lock.ErrLost}, `level=WARN msg="reqlock: denied" key="" reason=key_failed wait=0s err="lock: lease lost"`},
 	{lock.Denied{Key: "k", Reason: "max_hold", Err: lock.ErrMaxHold}, `level=DEBUG msg="reqlock: denied" key=k reason=max_hold wait=0s err="lock: held for too long"`},
 	{lock.Abandoned{Key: "k", Wait: time.Second}, `level=DEBUG msg="reqlock: the client left while waiting" key=k wait=1s`},
+	{lock.SlotWaited{Key: "k", Pool: "model", Wait: time.Second}, `level=DEBUG msg="reqlock: wait for a slot ended" key=k pool=model wait=1s err=<nil>`},
 	{lock.Overran{Key: "k", Fence: 7, Hold: time.Minute}, `level=WARN msg="reqlock: handler exceeded WithMaxHold, context cancelled" key=k fence=7 hold=1m0s`},
 	{lock.FallbackBegan{Route: "POST /", Fallback: "lock.Open", Err: lock.ErrUnavailable}, `level=WARN msg="reqlock: fallback started" route="POST /" fallback=lock.Open err="lock: backend unavailable"`},
 	{lock.FallbackEnded{Route: "POST /", Fallback: "lock.Open", Requests: 3, After: time.Minute}, `level=INFO msg="reqlock: fallback ended" route="POST /" fallback=lock.Open requests=3 after=1m0s`},

@@ -41,6 +41,8 @@ func LogTo(log *slog.Logger) Observer {
 			write("reqlock: joined", "key", e.Key, "took", e.Took, "err", e.Err)
 		case Replayed:
 			write("reqlock: replayed", "key", e.Key, "took", e.Took, "err", e.Err)
+		case SlotWaited:
+			write("reqlock: wait for a slot ended", "key", e.Key, "pool", e.Pool, "wait", e.Wait, "err", e.Err)
 		case Reserved:
 			write("reqlock: reserved", "key", e.Key, "subject", e.Subject, "tokens", e.Tokens)
 		case Settled:

@@ -34,7 +34,7 @@
 //	  +zrange +xadd +xread +getrange +hmget +mget +zcount \
 //	  +subscribe +publish '+pubsub|numsub' +info
 //
-// Add +scan for [Locker.Inspect].
+// Add +scan for [Locker.Inspect], and +zlexcount for package slots.
 // Add '+cluster|slots' for a Cluster, +select for a database other than 0, and
 // '+client|setname' for a ClientName. With [WithPrefix], replace "reqlock:".
 //

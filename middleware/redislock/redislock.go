@@ -16,6 +16,7 @@ import (
 	"github.com/reqlock/reqlock/internal/redisconn"
 	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/internal/runs"
+	"github.com/reqlock/reqlock/internal/slotpool"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/mutex"
@@ -23,6 +24,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redislock/internal/recordstore"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/route"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/runlink"
+	"github.com/reqlock/reqlock/middleware/redislock/internal/slotstore"
 )
 
 // A Locker holds leases on keys in Redis. Create one per process with [New] or
@@ -34,6 +36,7 @@ type Locker struct {
 	reservations reservations.ScopedStore
 	runs         runs.Link
 	logs         runs.LogStore
+	slots        *slotpool.Registry // nil on a quorum
 
 	servers   io.Closer
 	expiries  *expiry.Watcher    // nil without WithExpiryEvents
@@ -98,6 +101,7 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 		reservations: quotastore.New(router, pending.Of(store)),
 		runs:         runlink.New(router),
 		logs:         runlink.NewLogStore(router),
+		slots:        slotpool.NewRegistry(slotstore.New(router), env.Observe),
 		servers:      router,
 		expiries:     c.watchExpiries(client),
 		cancel:       cancel,
@@ -180,7 +184,11 @@ func (l *Locker) Interrupt(ctx context.Context, key string) (bool, error) {
 }
 
 func (l *Locker) storeSet() (stores.Set, error) {
-	return stores.Set{Records: l.records, Reservations: l.reservations, Logs: l.logs}, nil
+	set := stores.Set{Records: l.records, Reservations: l.reservations, Logs: l.logs}
+	if l.slots != nil {
+		set.Slots, set.Closer = l.slots, l.slots
+	}
+	return set, nil
 }
 
 // Records returns the store that package replay uses. Applications call replay.For instead.

@@ -35,6 +35,7 @@ const (
 	OpRenewReservation
 	OpAppendLog
 	OpReadLog
+	OpSyncSlots
 	numOps
 )
 

@@ -29,6 +29,9 @@ const (
 	// The logs of package resume use logConns connections for appends, and as many for reads.
 	// Small batches keep busy streams from delaying the commands of locks.
 	logConns, maxLogBatch = 2, 16
+
+	// Each pool of package slots sends one command at a time.
+	slotConns, maxSlotBatch = 2, 8
 )
 
 // A Cluster is what a Server needs from the Redis Cluster that it belongs to.
@@ -94,6 +97,7 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	logs := e.WithHooks(e.NewClient(2 * logConns))
 	addBatcher(logs, logConns, maxLogBatch, OpAppendLog)
 	addBatcher(logs, logConns, maxLogBatch, OpReadLog)
+	addBatcher(e.WithHooks(e.NewClient(slotConns)), slotConns, maxSlotBatch, OpSyncSlots)
 
 	srv.restarts.client = acquireClient
 	srv.restarts.checkedAt.Store(neverChecked)

@@ -1,0 +1,227 @@
+package slotpool
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+const (
+	pollInterval = 50 * time.Millisecond // between updates while requests wait
+
+	// renewInterval is the longest time between updates while requests hold slots. It is short,
+	// because a Store that has lost its data waits only two seconds for the holders.
+	renewInterval = 500 * time.Millisecond
+
+	maxBatch = 256 // arrivals per update, and leaves per update
+)
+
+var errLateReply = fmt.Errorf("slots: %w: the reply arrived after the TTL", lock.ErrUnavailable)
+
+// A session is the queue of a shared pool. It sends the changes of this process to the Store, one
+// Update at a time. The Store expires whole sessions, so one Update renews any number of tickets.
+//
+// If the result of an Update is unknown, the session does not repeat the Update. The next Update
+// is a Reset that lists the whole state.
+type session struct {
+	pool     *Pool
+	registry *Registry
+	id       string
+	wake     chan struct{}
+
+	// pool.mu guards the remaining fields.
+	tickets    map[uint64]*Ticket
+	unsent     []*Ticket // in the order of arrival; can contain tickets that have ended
+	leaves     []uint64
+	lastID     uint64
+	seq, acked uint64
+	inSync     bool          // whether the Store has applied all earlier updates
+	ackedAt    time.Time     // time at which the Update acked was sent
+	validUntil time.Time     // time until which the Store certainly keeps the session
+	emptySince time.Time     // time at which the latest ticket ended
+	ttl        time.Duration // longest TTL of the tickets since run started; 0 if run is not running
+	closed     bool
+}
+
+func (s *session) add(t *Ticket) {
+	if s.closed {
+		t.reject(errClosed)
+		return
+	}
+	s.lastID++
+	t.id, s.tickets[s.lastID], s.unsent = s.lastID, t, append(s.unsent, t)
+	if s.ttl == 0 {
+		s.registry.running.Go(s.run)
+	}
+	s.ttl = max(s.ttl, t.request.TTL)
+	signal(s.wake)
+}
+
+func (s *session) remove(t *Ticket) {
+	s.forget(t)
+	s.leaves = append(s.leaves, t.id)
+	signal(s.wake)
+}
+
+func (s *session) forget(t *Ticket) {
+	delete(s.tickets, t.id)
+	s.emptySince = time.Now()
+}
+
+// run sends updates until the process has no tickets and the Store has removed them.
+func (s *session) run() {
+	mu := &s.pool.mu
+	expiry := time.AfterFunc(lock.MaxTTL, func() {
+		mu.Lock()
+		defer mu.Unlock()
+		s.checkExpiry()
+	})
+	defer expiry.Stop()
+	mu.Lock()
+	defer mu.Unlock()
+	for {
+		sent, ttl, last := time.Now(), s.ttl, s.closed
+		u := s.nextUpdate()
+		mu.Unlock()
+		reply, err := s.registry.store.Sync(s.pool.Stats.Name, u)
+		mu.Lock()
+		s.checkExpiry() // a paused process can get here before its timer fires
+		// A tenth of the TTL is left for holders to stop, and for other processes to take the slots.
+		s.apply(u, sent, sent.Add(ttl-ttl/10), reply, err)
+		expiry.Reset(time.Until(s.validUntil))
+
+		flushed := s.inSync && len(s.leaves) == 0
+		switch {
+		case s.closed && flushed, last && err != nil, len(s.tickets) == 0 && (flushed || time.Since(s.emptySince) > s.ttl):
+			s.ttl = 0
+			return
+		case s.closed, err == nil && (!flushed || len(s.unsent) > 0):
+		case s.pool.waiting > 0, err != nil:
+			s.sleep(pollInterval)
+		default:
+			s.sleep(min(renewInterval, s.ttl/3))
+		}
+	}
+}
+
+// sleep releases pool.mu for d, or until the next change.
+func (s *session) sleep(d time.Duration) {
+	s.pool.mu.Unlock()
+	defer s.pool.mu.Lock()
+	select {
+	case <-s.wake:
+	case <-time.After(d):
+	}
+}
+
+func (s *session) nextUpdate() Update {
+	select {
+	case <-s.wake: // this Update includes the change
+	default:
+	}
+	now := time.Now()
+	s.seq++
+	u := Update{Limits: s.pool.limits, Session: s.id, Seq: s.seq, TTL: s.ttl - s.ttl/20, Known: now.Sub(s.ackedAt) < Retention}
+	if now.Before(s.validUntil) {
+		u.Acked = s.acked
+	}
+	if u.Reset = !s.inSync || u.Acked == 0; u.Reset {
+		s.unsent, s.leaves = nil, nil
+		for _, id := range slices.Sorted(maps.Keys(s.tickets)) {
+			if t := s.tickets[id]; t.holds() {
+				u.Holders = append(u.Holders, Entry{ID: id, Tenant: t.tenant})
+			} else {
+				s.unsent = append(s.unsent, t)
+			}
+		}
+	}
+	u.Leaves = takeBatch(&s.leaves)
+	for _, t := range takeBatch(&s.unsent) {
+		if t.ended {
+			continue
+		}
+		e := Entry{ID: t.id, Tenant: t.tenant}
+		if t.request.Since.IsZero() {
+			t.request.Since = t.arrived // keeps the queue position after a Reset
+		} else {
+			e.Age = now.Sub(t.request.Since)
+		}
+		u.Arrivals = append(u.Arrivals, e)
+	}
+	return u
+}
+
+func takeBatch[T any](list *[]T) (batch []T) {
+	n := min(len(*list), maxBatch)
+	batch, *list = (*list)[:n], (*list)[n:]
+	return batch
+}
+
+// apply passes the result of u to the tickets.
+func (s *session) apply(u Update, sent, validUntil time.Time, reply Reply, err error) {
+	if err == nil && time.Now().After(validUntil) {
+		err = errLateReply
+	}
+	if err != nil {
+		s.rejectWaiting(err)
+	}
+	if s.inSync = err == nil && !reply.Stale; !s.inSync {
+		return
+	}
+	s.acked, s.ackedAt, s.validUntil = u.Seq, sent, validUntil
+	s.pool.Stats.Size.Store(int64(reply.Size))
+	for _, id := range reply.Held {
+		if t := s.tickets[id]; t != nil && !t.holds() {
+			t.grant()
+		}
+	}
+	for _, id := range reply.Rejected {
+		if t := s.tickets[id]; t != nil {
+			s.forget(t)
+			t.reject(errQueueFull)
+		}
+	}
+	for _, e := range u.Arrivals {
+		if t := s.tickets[e.ID]; t != nil && !t.holds() {
+			signal(t.queued)
+		}
+	}
+}
+
+func (s *session) rejectWaiting(err error) {
+	for _, t := range s.tickets {
+		if !t.holds() {
+			s.remove(t)
+			t.reject(err)
+		}
+	}
+}
+
+// checkExpiry stops the holders if the Store may have given their slots to other requests.
+func (s *session) checkExpiry() {
+	if !time.Now().Before(s.validUntil) {
+		s.stopHolders(lock.ErrExpired)
+	}
+}
+
+// stopHolders keeps the tickets, because the call of a holder continues until its Release.
+func (s *session) stopHolders(cause error) {
+	for _, t := range s.tickets {
+		if t.holds() {
+			t.request.Lost(cause)
+		}
+	}
+}
+
+// close ends all tickets. run then sends the remaining leaves and returns.
+func (s *session) close() {
+	s.pool.mu.Lock()
+	defer s.pool.mu.Unlock()
+	s.closed = true
+	s.rejectWaiting(errClosed)
+	s.stopHolders(lock.ErrLost)
+	signal(s.wake)
+}

@@ -1,0 +1,205 @@
+package slots_test
+
+import (
+	"context"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/redislock"
+	"github.com/reqlock/reqlock/middleware/slots"
+)
+
+// Pods of different versions share this format.
+func TestStoredFormat(t *testing.T) {
+	t.Parallel()
+	server := redistest.Start(t)
+	client := server.Client()
+	p := newPool(t, openRedis(t, client), slots.Config{Size: 3, PerTenant: 1})
+	acquire(t, p, "ann")
+	start(t.Context(), p, "ann")
+	awaitStored(t, client, "q", 1)
+
+	assert.Equal(t, []string{poolKey}, server.Keys("*"))
+	assert.InDelta(t, 24*time.Hour, client.PTTL(t.Context(), poolKey).Val(), float64(time.Minute))
+	members := client.ZRangeByScore(t.Context(), poolKey, &redis.ZRangeBy{Min: "0", Max: "0"}).Val()
+	format := strings.NewReplacer("SESSION", "[A-Z2-7]{26}", "TIME", `[1-9]\d{15}`, "ANN", "49915e0d7d4b402e3017d010bc1c0e83").Replace(`^h SESSION 0000000000000001 ANN
+q ANN TIME SESSION 0000000000000002
+r 0000000000000000 ANN
+s SESSION \d+ 0 3 1 TIME TIME
+t ANN 0000000000000000
+u ANN SESSION 0000000000000001
+w SESSION 0000000000000002 ANN TIME$`)
+	assert.Regexp(t, format, strings.Join(members, "\n"))
+}
+
+func TestDocumentedRightsSuffice(t *testing.T) {
+	t.Parallel()
+	doc, err := os.ReadFile("../redislock/doc.go")
+	require.NoError(t, err)
+	server := redistest.Start(t)
+	rights := []any{"ACL", "SETUSER", "reqlock", "on", ">secret", "~reqlock:*", "&reqlock:inbox:*"}
+	for _, right := range regexp.MustCompile(` \+[a-z]+`).FindAllString(string(doc), -1) {
+		rights = append(rights, right[1:])
+	}
+	require.NoError(t, server.Client().Do(t.Context(), rights...).Err())
+	client := redis.NewClient(&redis.Options{Addr: server.Addr(), Username: "reqlock", Password: "secret"})
+	t.Cleanup(func() { _ = client.Close() })
+	checkRotation(t, redisService(t, client, slots.Config{Size: 1}))
+}
+
+func TestSmallestSizeApplies(t *testing.T) {
+	t.Parallel()
+	client, events := redistest.Start(t).Client(), new(guardtest.Events)
+	holder := acquire(t, newPool(t, openRedis(t, client), slots.Config{Size: 1}), "a")
+	larger := newPool(t, openRedis(t, client, redislock.WithObserver(events.Observe)), slots.Config{Size: 2})
+	waiter := start(t.Context(), larger, "b")
+	awaitStored(t, client, "q", 1)
+	holder.Release()
+	granted(t, waiter)
+	start(t.Context(), larger, "c")
+	awaitStored(t, client, "q", 1)
+	assert.ErrorContains(t, guardtest.Await[lock.Degraded](t, events).Err, "size_mismatch")
+}
+
+func TestHoldersRegisterAgainAfterALossOfData(t *testing.T) {
+	t.Parallel()
+	server := redistest.Start(t)
+	client, link := server.Client(), redistest.NewProxy(t, server.Addr())
+	idle := newPool(t, openRedis(t, client), slots.Config{Size: 1})
+	acquire(t, idle, "a").Release()
+	holder := acquire(t, newPool(t, openRedis(t, dial(t, link.Addr())), slots.Config{Size: 1}), "a")
+
+	link.Hold(true) // another pod reaches the empty server first
+	server.Restart()
+	waiter := start(t.Context(), idle, "b")
+	awaitStored(t, client, "q", 1)
+	link.Hold(false)
+	awaitStored(t, client, "h", 1)
+	awaitStored(t, client, "g", 0)
+	assert.Empty(t, waiter)
+	assert.NoError(t, holder.Context().Err())
+	holder.Release()
+	granted(t, waiter)
+}
+
+func TestWaitersKeepTheirOrderAfterALossOfData(t *testing.T) {
+	t.Parallel()
+	client := redistest.Start(t).Client()
+	s := redisService(t, client, slots.Config{Size: 1})
+	holder := acquire(t, s.pods[0], "a")
+	var waiters []<-chan result
+	for i := range 4 {
+		waiters = append(waiters, start(t.Context(), s.pods[i/2], "a"))
+		s.awaitQueued(int64(i + 1))
+		time.Sleep(200 * time.Millisecond) // a restored position is exact only to the time of a round trip
+	}
+	require.NoError(t, client.FlushAll(t.Context()).Err())
+	holder.Release()
+	for _, waiter := range waiters {
+		granted(t, waiter).Release()
+	}
+}
+
+// The network can deliver a command twice, or long after its pod has abandoned the command.
+func TestRepeatedAndLateCommandsChangeNothing(t *testing.T) {
+	t.Parallel()
+	server := redistest.Start(t)
+	client, monitor := server.Client(), server.Monitor(t)
+	l := openRedis(t, client)
+	p := newPool(t, l, slots.Config{Size: 1, MaxQueue: 1})
+	holder, waiter := acquire(t, p, "a"), start(t.Context(), p, "a")
+	awaitStored(t, client, "q", 1)
+	require.ErrorIs(t, receive(t, start(t.Context(), p, "a")).err, slots.ErrNoCapacity)
+	holder.Release()
+	granted(t, waiter).Release()
+	require.NoError(t, l.Close())
+	commands := monitor.Stop().Named("eval", "evalsha")
+	require.GreaterOrEqual(t, len(commands), 5)
+
+	send := func(c redistest.Call) any {
+		var args []any
+		for _, arg := range c.Args {
+			args = append(args, arg)
+		}
+		reply, err := client.Do(t.Context(), args...).Result()
+		require.NoError(t, err)
+		return reply
+	}
+	require.NoError(t, client.Del(t.Context(), poolKey).Err())
+	for i, c := range commands {
+		reply := send(c)
+		for _, late := range commands[:i] {
+			send(late)
+		}
+		assert.Equal(t, reply, send(c), "command %d", i)
+	}
+	assert.EqualValues(t, 1, client.ZCard(t.Context(), poolKey).Val(), "only the session remains")
+}
+
+func TestSilentPodLosesItsQueuePositionsUntilItReturns(t *testing.T) {
+	t.Parallel()
+	server := redistest.Start(t)
+	client, link := server.Client(), redistest.NewProxy(t, server.Addr())
+	healthy := newPool(t, openRedis(t, client), slots.Config{Size: 1})
+	holder := acquire(t, healthy, "a")
+	silent := start(t.Context(), newPool(t, openRedis(t, dial(t, link.Addr())), slots.Config{Size: 1}), "b")
+	awaitStored(t, client, "q", 1)
+	link.Hold(true)
+	awaitStored(t, client, "q", 0)
+	holder.Release()
+	acquire(t, healthy, "c").Release()
+	link.Hold(false)
+	granted(t, silent)
+}
+
+func TestFullRedisStillPassesSlotsOn(t *testing.T) {
+	t.Parallel()
+	client := redistest.Start(t).Client()
+	s := redisService(t, client, slots.Config{Size: 1})
+	require.NoError(t, client.ConfigSet(t.Context(), "maxmemory", "1").Err())
+	checkRotation(t, s)
+}
+
+func TestCloseSendsReleasesAndEndsRequests(t *testing.T) {
+	t.Parallel()
+	client := redistest.Start(t).Client()
+	l := openRedis(t, client)
+	p := newPool(t, l, slots.Config{Size: 3, PerTenant: 1})
+	finished, running := acquire(t, p, "a"), acquire(t, p, "b")
+	waiter := start(t.Context(), p, "b")
+	awaitStored(t, client, "q", 1)
+	finished.Release()
+	require.NoError(t, l.Close())
+
+	assert.Len(t, client.ZRangeByLex(t.Context(), poolKey, &redis.ZRangeBy{Min: "(h ", Max: "(r!"}).Val(), 1, "only the running call remains")
+	assert.ErrorIs(t, receive(t, waiter).err, lock.ErrUnavailable)
+	assert.ErrorIs(t, context.Cause(running.Context()), lock.ErrLost)
+	_, err := p.Acquire(t.Context(), "c")
+	assert.ErrorIs(t, err, lock.ErrUnavailable)
+}
+
+func TestOutageRejectsWaitersAndKeepsHolders(t *testing.T) {
+	t.Parallel()
+	server := redistest.Start(t)
+	client, link := server.Client(), redistest.NewProxy(t, server.Addr())
+	p := newPool(t, openRedis(t, dial(t, link.Addr())), slots.Config{Size: 1})
+	holder, waiter := acquire(t, p, "a"), start(t.Context(), p, "b")
+	awaitStored(t, client, "q", 1)
+	link.Refuse(true)
+	link.CutAll()
+	require.ErrorIs(t, receive(t, waiter).err, lock.ErrUnavailable)
+	link.Refuse(false)
+	awaitStored(t, client, "q", 0)
+	awaitStored(t, client, "h", 1)
+	assert.NoError(t, holder.Context().Err())
+}

@@ -1,0 +1,173 @@
+package slots_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/redislock"
+	"github.com/reqlock/reqlock/middleware/slots"
+)
+
+// grantOrder queues requests behind the only slot, alternately on each pod, and returns their
+// names in the order of the grants. The first letter of a name is the tenant.
+func grantOrder(t *testing.T, s service, names []string) (order []string) {
+	holder, grants := acquire(t, s.pods[0], "holder"), make(chan string, len(names))
+	for i, name := range names {
+		go func() {
+			if slot, err := s.pods[i%2].Acquire(t.Context(), name[:1]); assert.NoError(t, err) {
+				grants <- name
+				slot.Release()
+			}
+		}()
+		s.awaitQueued(int64(i + 1))
+	}
+	holder.Release()
+	for range names {
+		order = append(order, receive(t, grants))
+	}
+	return order
+}
+
+func checkRotation(t *testing.T, s service) {
+	order := grantOrder(t, s, strings.Fields("c1 c2 c3 c4 a1 b1 a2 d1"))
+	assert.Equal(t, strings.Fields("c1 a1 b1 d1 c2 a2 c3 c4"), order)
+}
+
+func TestTenantsRotateAndKeepTheirOrder(t *testing.T) {
+	onEachStore(t, slots.Config{Size: 1}, checkRotation)
+}
+
+func TestBatchJobDoesNotBlockAnotherTenant(t *testing.T) {
+	onEachStore(t, slots.Config{Size: 1}, func(t *testing.T, s service) {
+		order := grantOrder(t, s, append(slices.Repeat([]string{"batch"}, 100), "user"))
+		assert.Equal(t, 1, slices.Index(order, "user"))
+	})
+}
+
+func TestSizeIsNeverExceeded(t *testing.T) {
+	onEachStore(t, slots.Config{Size: 8}, func(t *testing.T, s service) {
+		var running, served atomic.Int64
+		var wg sync.WaitGroup
+		for i := range 120 {
+			wg.Go(func() {
+				// Some requests leave while they wait, or just as they get their slot.
+				ctx, cancel := context.WithTimeout(t.Context(), []time.Duration{time.Minute, time.Duration(i) * time.Millisecond}[i/2%2])
+				defer cancel()
+				if slot, err := s.pods[i%2].Acquire(ctx, fmt.Sprint(i%5)); err == nil {
+					defer slot.Release()
+					assert.LessOrEqual(t, running.Add(1), int64(8))
+					time.Sleep(10 * time.Millisecond)
+					running.Add(-1)
+					served.Add(1)
+				}
+			})
+		}
+		wg.Wait()
+		assert.GreaterOrEqual(t, served.Load(), int64(60))
+		for range 8 { // no slot has leaked
+			acquire(t, s.pods[0], "a")
+		}
+	})
+}
+
+func TestPerTenantLeavesSlotsToOthers(t *testing.T) {
+	onEachStore(t, slots.Config{Size: 3, PerTenant: 1}, func(t *testing.T, s service) {
+		first, second := acquire(t, s.pods[0], "a"), start(t.Context(), s.pods[1], "a")
+		s.awaitQueued(1)
+		acquire(t, s.pods[1], "b")
+		assert.Empty(t, second)
+		first.Release()
+		granted(t, second)
+	})
+}
+
+func TestFullQueueRejectsOnlyItsTenant(t *testing.T) {
+	onEachStore(t, slots.Config{Size: 1, MaxQueue: 1, Wait: time.Hour}, func(t *testing.T, s service) {
+		acquire(t, s.pods[0], "a")
+		start(t.Context(), s.pods[0], "a")
+		s.awaitQueued(1)
+		require.ErrorIs(t, receive(t, start(t.Context(), s.pods[1], "a")).err, slots.ErrNoCapacity)
+		// Similar, empty and very long names are different tenants.
+		for i, tenant := range []string{"", "a ", "a,1 b", "{a}\x00\xff", strings.Repeat("a", 1<<20), strings.Repeat("a", 1<<20) + "b"} {
+			start(t.Context(), s.pods[1], tenant)
+			s.awaitQueued(int64(i + 2))
+		}
+	})
+}
+
+func TestBurstUsesFreeSlotsBeforeTheQueue(t *testing.T) {
+	onEachStore(t, slots.Config{Size: 20, MaxQueue: 1}, func(t *testing.T, s service) {
+		var burst []<-chan result
+		for range 20 {
+			burst = append(burst, start(t.Context(), s.pods[0], "a"))
+		}
+		for _, request := range burst {
+			granted(t, request)
+		}
+	})
+}
+
+func TestWaitEnds(t *testing.T) {
+	onEachStore(t, slots.Config{Size: 1, Wait: time.Millisecond}, func(t *testing.T, s service) {
+		acquire(t, s.pods[0], "a") // even if the first round trip takes longer than Wait
+		require.ErrorIs(t, receive(t, start(t.Context(), s.pods[1], "b")).err, slots.ErrNoCapacity)
+		s.awaitQueued(0)
+	})
+}
+
+func TestCancelledRequestLeavesTheQueue(t *testing.T) {
+	onEachStore(t, slots.Config{Size: 1}, func(t *testing.T, s service) {
+		holder := acquire(t, s.pods[0], "a")
+		ctx, cancel := context.WithCancelCause(t.Context())
+		waiter := start(ctx, s.pods[1], "b")
+		s.awaitQueued(1)
+		cancel(assert.AnError)
+		require.ErrorIs(t, receive(t, waiter).err, assert.AnError)
+		s.awaitQueued(0)
+		holder.Release()
+		assert.ErrorIs(t, context.Cause(holder.Context()), lock.ErrReleased)
+		acquire(t, s.pods[1], "c")
+		holder.Release() // frees nothing
+		start(t.Context(), s.pods[0], "d")
+		s.awaitQueued(1)
+	})
+}
+
+func TestNewReportsEveryProblem(t *testing.T) {
+	_, err := slots.New(nil, slots.Config{PerTenant: -1, MaxQueue: 10_001, Wait: 30})
+	for _, problem := range []string{"Name", "Size", "PerTenant", "MaxQueue", "Wait", "the Locker is nil"} {
+		assert.ErrorContains(t, err, problem)
+	}
+
+	l := memlock.New()
+	newPool(t, l, slots.Config{Size: 1})
+	_, err = slots.New(l, slots.Config{Name: "model", Size: 2})
+	assert.ErrorContains(t, err, "use the same limits or another Name")
+}
+
+func TestLockerWithoutSlotsNamesTheRemedy(t *testing.T) {
+	var clients []redis.UniversalClient
+	for _, server := range redistest.StartMasters(t, 3) {
+		clients = append(clients, server.Client())
+	}
+	quorum, err := redislock.NewQuorum(clients)
+	require.NoError(t, err)
+	defer quorum.Close()
+	for _, l := range []lock.Locker{quorum, lock.Open} {
+		_, err = slots.New(l, slots.Config{Name: "model", Size: 1})
+		assert.ErrorContains(t, err, "pass a Locker from redislock.New, redsynclock.New or memlock.New")
+	}
+}
