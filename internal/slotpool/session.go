@@ -19,7 +19,7 @@ const (
 	maxBatch = 256 // arrivals per update, and leaves per update
 )
 
-var errLateReply = fmt.Errorf("slots: %w: the reply arrived after the TTL", lock.ErrUnavailable)
+var errTooSlow = fmt.Errorf("slots: %w: the store has responded too late", lock.ErrUnavailable)
 
 // A session is the queue of a shared pool. It sends the changes of this process to the Store, one
 // Update at a time. The Store expires whole sessions, so one Update renews any number of tickets.
@@ -90,7 +90,7 @@ func (s *session) run() {
 		mu.Lock()
 		s.checkExpiry() // a paused process can get here before its timer fires
 		// A tenth of the TTL is left for holders to stop, and for other processes to take the slots.
-		s.apply(u, sent, sent.Add(ttl-ttl/10), reply, err)
+		err = s.apply(u, sent, sent.Add(ttl-ttl/10), reply, err)
 		expiry.Reset(time.Until(s.validUntil))
 
 		flushed := s.inSync && len(s.leaves) == 0
@@ -160,16 +160,17 @@ func takeBatch[T any](list *[]T) (batch []T) {
 	return batch
 }
 
-// apply passes the result of u to the tickets.
-func (s *session) apply(u Update, sent, validUntil time.Time, reply Reply, err error) {
-	if err == nil && time.Now().After(validUntil) {
-		err = errLateReply
+// apply passes the result of u to the tickets, and returns the error that the waiting tickets got.
+func (s *session) apply(u Update, sent, validUntil time.Time, reply Reply, err error) error {
+	// A Reset is stale only if the Store has already removed its entries again.
+	if err == nil && (time.Now().After(validUntil) || u.Reset && reply.Stale) {
+		err = errTooSlow
 	}
 	if err != nil {
 		s.rejectWaiting(err)
 	}
 	if s.inSync = err == nil && !reply.Stale; !s.inSync {
-		return
+		return err
 	}
 	s.acked, s.ackedAt, s.validUntil = u.Seq, sent, validUntil
 	s.pool.Stats.Size.Store(int64(reply.Size))
@@ -189,6 +190,7 @@ func (s *session) apply(u Update, sent, validUntil time.Time, reply Reply, err e
 			signal(t.queued)
 		}
 	}
+	return nil
 }
 
 func (s *session) rejectWaiting(err error) {

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/alicebob/miniredis/v2"
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -55,6 +56,15 @@ func TestDocumentedRightsSuffice(t *testing.T) {
 	client := redis.NewClient(&redis.Options{Addr: server.Addr(), Username: "reqlock", Password: "secret"})
 	t.Cleanup(func() { _ = client.Close() })
 	checkRotation(t, redisService(t, client, slots.Config{Size: 1}))
+}
+
+// miniredis has another implementation of Lua, and applications use it in their tests.
+func TestMiniredis(t *testing.T) {
+	t.Parallel()
+	s := redisService(t, dial(t, miniredis.RunT(t).Addr()), slots.Config{Size: 1})
+	for range 3 { // until IDs have two digits
+		checkRotation(t, s)
+	}
 }
 
 func TestSmallestSizeApplies(t *testing.T) {

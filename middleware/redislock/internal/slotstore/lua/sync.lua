@@ -55,7 +55,7 @@ end
 local function join_rotation(tenant)
   if first(join('t', tenant)) then return end
   local last = call('ZRANGE', key, '(r!', '(r ', 'BYLEX', 'REV', 'LIMIT', 0, 1)[1]
-  local position = digits(last and fields(last) + 1 or 0)
+  local position = digits(last and tonumber((fields(last))) + 1 or 0)
   add(join('r', position, tenant), join('t', tenant, position))
 end
 
@@ -125,7 +125,11 @@ if own_member then
   remove(own_member)
 end
 local repeated = own_seq == seq
-if not repeated then stale = not reset and (stale or own_seq < seq - 1) end
+if reset and not repeated then
+  stale = false
+elseif own_seq < seq - 1 then
+  stale = true
+end
 add(join('s', session, ARGV[2], stale and 1 or 0, size, per_tenant, digits(now), digits(now + ttl)))
 
 local last_expiry = now + ttl
