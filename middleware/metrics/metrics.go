@@ -1,8 +1,8 @@
 // Package metrics exports the events of guards and Lockers to Prometheus.
 //
 // Create one [Metrics] per process, and pass its [Metrics.Observer] to the WithObserver
-// option of every guard and Locker. Every label is a route or a constant, so
-// clients cannot create series.
+// option of every guard and Locker. Every label is a route, a name from the set-up or a
+// constant, so clients cannot create series.
 //
 // The series and alerts are described in
 // https://github.com/reqlock/reqlock/blob/main/docs/operation/metrics.md.
@@ -37,6 +37,7 @@ type Metrics struct {
 	lost, expired, backendFailures   prometheus.Counter
 	backendsDown                     prometheus.Gauge
 	memory                           []prometheus.Collector
+	slots                            slotMetrics
 
 	routes sync.Map // *telemetry.Route to *routeSeries
 }
@@ -89,6 +90,7 @@ func New() *Metrics {
 			Name: "reqlock_backends_down", Help: "Backend servers that are unavailable, counted once per Locker.",
 		}),
 		memory: memoryGauges(),
+		slots:  newSlotMetrics(),
 	}
 }
 
@@ -132,6 +134,7 @@ func (m *Metrics) Describe(ch chan<- *prometheus.Desc) {
 		c.Describe(ch)
 	}
 	ch <- m.waiting
+	m.slots.describe(ch)
 }
 
 // Collect implements [prometheus.Collector].
@@ -140,10 +143,15 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 		c.Collect(ch)
 	}
 	waiting := make(map[string]int64) // several guards can have a route with the same name
+	pools := make(map[*telemetry.Pool]bool)
 	for key := range m.routes.Range {
 		route := key.(*telemetry.Route)
 		waiting[route.Name] += route.Waiting.Load()
+		if route.Pool != nil {
+			pools[route.Pool] = true
+		}
 	}
+	m.slots.collect(ch, pools)
 	for name, n := range waiting {
 		ch <- prometheus.MustNewConstMetric(m.waiting, prometheus.GaugeValue, float64(n), name)
 	}

@@ -17,6 +17,7 @@ type routeSeries struct {
 	cost                   prometheus.Counter
 	tokens, fallbackLeases prometheus.Counter
 	wait, hold             prometheus.Observer
+	slotWait               prometheus.Observer // nil without a pool
 	held, fallback         prometheus.Gauge
 }
 
@@ -38,6 +39,10 @@ func (m *Metrics) seriesOf(route *telemetry.Route) *routeSeries {
 	}
 	for _, outcome := range commonOutcomes {
 		s.requests.WithLabelValues(outcome)
+	}
+	if route.Pool != nil {
+		s.slotWait = m.slots.wait.WithLabelValues(route.Pool.Name)
+		s.requests.WithLabelValues("no_capacity")
 	}
 	m.routes.Store(route, s) // a concurrent call stores the same series
 	return s
@@ -62,6 +67,8 @@ func (s *routeSeries) record(d *telemetry.Details, e lock.Event) {
 	case lock.Released:
 		s.held.Dec()
 		s.hold.Observe(e.Hold.Seconds())
+	case lock.SlotWaited:
+		s.slotWait.Observe(e.Wait.Seconds())
 	case lock.Settled:
 		s.tokens.Add(float64(max(e.Tokens, 0))) // a counter panics on a negative value
 		s.cost.Add(float64(max(d.Cost, 0)) / 1e6)

@@ -1,8 +1,8 @@
 // Package tracing records OpenTelemetry spans for guarded requests.
 //
-// The spans "reqlock.wait" and "reqlock.hold" are children of the span in the request's
-// context, and come from that span's TracerProvider. A request without a sampled span
-// gets none. Spans never contain keys or error texts, because both can identify users.
+// The spans "reqlock.wait", "reqlock.slot_wait" and "reqlock.hold" are children of the span in
+// the request's context, and come from that span's TracerProvider. A request without a sampled
+// span gets none. Spans never contain keys or error texts, because both can identify users.
 //
 // See https://github.com/reqlock/reqlock/blob/main/docs/operation/metrics.md#tracing.
 package tracing
@@ -47,8 +47,11 @@ func record(ctx context.Context, e lock.Event) {
 	if !d.WaitStart.IsZero() {
 		recordWait(ctx, d, e)
 	}
-	if released, ok := e.(lock.Released); ok {
-		recordHold(ctx, d, released)
+	switch e := e.(type) {
+	case lock.SlotWaited:
+		recordSlotWait(ctx, e)
+	case lock.Released:
+		recordHold(ctx, d, e)
 	}
 	if outcome := d.Outcome(e); outcome != "" {
 		parent.SetAttributes(attribute.String("reqlock.outcome", outcome))
@@ -63,6 +66,15 @@ func recordWait(ctx context.Context, d *telemetry.Details, e lock.Event) {
 		span.SetStatus(codes.Error, "backend unavailable")
 	}
 	span.End(trace.WithTimestamp(d.WaitStart.Add(d.Wait)))
+}
+
+func recordSlotWait(ctx context.Context, e lock.SlotWaited) {
+	span := startSpan(ctx, "reqlock.slot_wait", time.Now().Add(-e.Wait))
+	span.SetAttributes(attribute.String("reqlock.pool", e.Pool), attribute.Bool("reqlock.acquired", e.Err == nil))
+	if errors.Is(e.Err, lock.ErrUnavailable) {
+		span.SetStatus(codes.Error, "backend unavailable")
+	}
+	span.End()
 }
 
 func recordHold(ctx context.Context, d *telemetry.Details, e lock.Released) {
