@@ -31,6 +31,7 @@ type config struct {
 	upstream   *url.URL // nil for the built-in model
 	apiKey     string
 	modelDelay time.Duration
+	slots      int // 0 for no limit
 
 	policy        policy
 	wait          time.Duration
@@ -83,6 +84,7 @@ type money struct {
 
 const (
 	maxLimit             = 999_999_999_999_999 // largest limit that package quota accepts
+	maxSlots             = 10_000              // largest Size that package slots accepts
 	defaultInterruptWait = 5 * time.Second
 )
 
@@ -105,6 +107,7 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	flags.Func("locker", "", choiceFlag(&c.locker, lockerQueue, lockerRedsync))
 	flags.StringVar(&upstream, "upstream", "", "")
 	flags.StringVar(&apiKey, "api-key", "", "")
+	flags.IntVar(&c.slots, "upstream-slots", 0, "")
 	flags.Func("model-delay", "", durationFlag(&c.modelDelay))
 	flags.Func("policy", "", choiceFlag(&c.policy, policyWait, policyReject, policyInterrupt))
 	flags.Func("wait", "", durationFlag(&c.wait))
@@ -131,6 +134,9 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	}
 	if c.money.prices == nil && (c.money.perUser > 0 || c.money.total > 0) {
 		errs = append(errs, errors.New("a cost limit requires -prices"))
+	}
+	if c.slots < 0 || c.slots > maxSlots {
+		errs = append(errs, fmt.Errorf("-upstream-slots: must be 0 for no limit, or from 1 to %d", maxSlots))
 	}
 	if c.redisTimeout < time.Millisecond || c.redisTimeout > time.Hour {
 		errs = append(errs, errors.New("-redis-timeout: must be 1ms to 1h"))

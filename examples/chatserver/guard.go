@@ -20,6 +20,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 	"github.com/reqlock/reqlock/middleware/replay"
 	"github.com/reqlock/reqlock/middleware/resume"
+	"github.com/reqlock/reqlock/middleware/slots"
 )
 
 // This file contains the reqlock set-up. routes.go puts the guards on the routes.
@@ -153,6 +154,13 @@ func guardOptions(locks lock.Locker, c config, observe lock.Observer) ([]middlew
 		opts = append(opts, middleware.WithFallback(memlock.New()))
 	case fallbackOpen:
 		opts = append(opts, middleware.WithFallback(lock.Open))
+	}
+	if c.slots > 0 {
+		pool, err := slots.New(locks, slots.Config{Name: "upstream", Size: c.slots})
+		if err != nil {
+			return nil, err
+		}
+		opts = append(opts, middleware.WithSlots(pool, userKey))
 	}
 	if c.replay > 0 {
 		var replayOpts []replay.Option

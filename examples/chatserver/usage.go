@@ -29,6 +29,8 @@ Model:
                           https://api.openai.com/v1 (default: a built-in model
                           that quotes the message)
   -api-key key            API key for -upstream (default $OPENAI_API_KEY)
+  -upstream-slots n       concurrent model calls of all pods; further messages
+                          wait for up to 30s (default 0, which means no limit)
   -model-delay duration   time per token of the built-in model (default 30ms)
 
 Concurrent and repeated messages:

@@ -32,7 +32,7 @@ import (
 
 func TestContentionFiresItsAlertAndFillsTheDashboard(t *testing.T) {
 	t.Parallel()
-	d := deploy(t, "-policy=reject", "-model-delay=100ms")
+	d := deploy(t, "-policy=reject", "-model-delay=100ms", "-upstream-slots=8")
 	for _, addr := range d.addrs {
 		d.keepSending(addr, func() string { return "shared" })
 	}

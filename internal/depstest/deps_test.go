@@ -27,6 +27,7 @@ func TestPackagesImportOnlyTheirOwnDriver(t *testing.T) {
 		"pglock":      {pgx},
 		"zklock":      {zookeeper},
 		"replay":      {goRedis},
+		"slots":       nil,
 		"metrics":     {prometheus},
 		"tracing":     {otel},
 	} {

@@ -1,0 +1,28 @@
+package docstest_test
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/preset"
+	"github.com/reqlock/reqlock/middleware/slots"
+)
+
+func chatWithSlots(locks lock.Locker, user, session keyfuncs.Func) (*middleware.Guard, error) {
+	pool, err := slots.New(locks, slots.Config{Name: "model", Size: 8})
+	if err != nil {
+		return nil, err
+	}
+	return preset.Chat(locks, preset.ChatConfig{User: user, Session: session},
+		middleware.WithSlots(pool, user))
+}
+
+func TestSlotsSetUp(t *testing.T) {
+	_, err := chatWithSlots(memlock.New(), keyfuncs.Bearer, keyfuncs.Path)
+	require.NoError(t, err)
+}
