@@ -19,6 +19,7 @@ import (
 type harness struct {
 	t         testing.TB
 	backend   backend
+	config    history.PodConfig
 	pods      []*pod
 	workloads []workload
 	journal   *history.JournalReader
@@ -40,6 +41,7 @@ func startHarness(t testing.TB, o options) *harness {
 
 	config := h.backend.config
 	config.Backend, config.Break, config.Journal, config.Register = o.backend, o.defect, journal.Name(), server.URL
+	h.config = config
 	h.workloads = slices.DeleteFunc(slices.Clone(workloads), func(w workload) bool { return !config.Supports(w.route) })
 	for config.Index = range podCount {
 		h.pods = append(h.pods, startPod(t, config, h.backend.servers))
@@ -61,6 +63,9 @@ func (h *harness) record(o options) *history.History {
 		injected []history.Fault
 		results  = &audit{load: load, audited: make(map[string]bool)}
 	)
+	if h.config.Supports(history.LongSlots) {
+		injected = append(injected, h.killSlotHolder())
+	}
 	for start := time.Now(); time.Since(start) < o.duration && h.t.Context().Err() == nil; order = order[1:] {
 		if len(order) == 0 {
 			order = random.Perm(len(kinds))

@@ -39,6 +39,7 @@ var workloads = []workload{
 	{history.Tokens, "tokens", 500 * time.Millisecond, 2, spend},
 	{history.Cost, "cost", 500 * time.Millisecond, 2, spend},
 	{history.Concurrent, "concurrent", 500 * time.Millisecond, 6, spend},
+	{history.Slots, "slots", 500 * time.Millisecond, 60, crowd},
 }
 
 func single(c *client, req history.Request) { c.post(req) }
@@ -113,6 +114,17 @@ func spend(c *client, req history.Request) {
 		req.Key = fmt.Sprint(req.Key, "-", i)
 		c.fork(func(c *client) { c.post(req) })
 	}
+}
+
+// crowd sends more requests than the pool has slots, for three tenants. The requests have
+// different keys, so that only the pool limits them.
+func crowd(c *client, req history.Request) {
+	for i := range history.PoolSize {
+		req := req
+		req.Key, req.User = fmt.Sprint(req.Body.Text, "-", i), fmt.Sprint("tenant", i%2)
+		c.fork(func(c *client) { c.post(req) })
+	}
+	c.post(req)
 }
 
 // A load runs the workloads and records the responses.

@@ -24,7 +24,7 @@ import (
 
 var (
 	backendNames = strings.Join(slices.Sorted(maps.Keys(backends)), ", ")
-	defects      = []string{"exclusion", "fence", "fingerprint", "record", "result"}
+	defects      = []string{"exclusion", "fence", "fingerprint", "record", "result", "slots", "slot-ttl"}
 )
 
 type options struct {

@@ -41,7 +41,10 @@ func TestGuaranteesHold(t *testing.T) {
 
 func TestDefectsAreFound(t *testing.T) {
 	t.Parallel()
-	checks := map[string]string{"exclusion": "exclusion", "fence": "register", "fingerprint": "responses", "record": "effects", "result": "results"}
+	checks := map[string]string{
+		"exclusion": "exclusion", "fence": "register", "fingerprint": "responses", "record": "effects", "result": "results",
+		"slots": "slots", "slot-ttl": "recovery",
+	}
 	for _, defect := range testkit.Size(defects[:1], defects) {
 		t.Run(defect, func(t *testing.T) {
 			status, verdict := chaos(t, "-break", defect, "-d", testkit.Size("5s", "20s"))

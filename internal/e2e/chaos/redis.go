@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	allData = history.Locks | history.Records | history.Budgets
+	allData = history.Locks | history.Records | history.Budgets | history.Pools
 
 	// gracePeriod includes a second, because Redis rounds its uptime.
 	gracePeriod = history.TTL + time.Second
@@ -27,7 +27,8 @@ func startRedis(t testing.TB) backend   { return startMasters(t, 1, allData&^his
 func startQuorum(t testing.TB) backend  { return startMasters(t, 3, allData&^history.Locks) }
 func startRedsync(t testing.TB) backend { return startMasters(t, 1, allData) }
 
-// startMasters starts n independent servers. A restart without data excuses mayLose.
+// startMasters starts n independent servers. A restart without data excuses mayLose, except for
+// pools, which have their own grace period.
 func startMasters(t testing.TB, n int, mayLose history.Loss) backend {
 	servers := redistest.StartMasters(t, n, "appendonly yes")
 	restart := func(random *rand.Rand, stop func(*redistest.Server)) {
@@ -45,7 +46,7 @@ func startMasters(t testing.TB, n int, mayLose history.Loss) backend {
 			pauseFault("pause Redis", servers),
 			fillFault(t, func() []*redistest.Server { return servers }),
 			{"restart Redis", 0, func(random *rand.Rand) { restart(random, (*redistest.Server).Kill) }},
-			{"restart Redis without data", mayLose, func(random *rand.Rand) {
+			{"restart Redis without data", mayLose &^ history.Pools, func(random *rand.Rand) {
 				restart(random, func(server *redistest.Server) { killAndErase(t, server) })
 			}},
 		},

@@ -72,6 +72,7 @@ func (s scenario) deploy(t *testing.T, redis *redistest.Server) *deployment {
 
 func (d *deployment) startPod(redis *redistest.Server, h http.Handler) *chatPod {
 	p := &chatPod{backend: d.locker.open(d.t, redis)}
+	p.name = d.key
 	options := []middleware.Option{middleware.WithObserver(d.events.Observe), middleware.WithWait(timeout)}
 	for _, f := range d.features {
 		if !d.constructor.has(f) {

@@ -20,6 +20,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 	"github.com/reqlock/reqlock/middleware/replay"
 	"github.com/reqlock/reqlock/middleware/resume"
+	"github.com/reqlock/reqlock/middleware/slots"
 )
 
 // A feature is an option that the matrix switches on and off.
@@ -30,7 +31,7 @@ type feature struct {
 	client func(d *deployment, first *client) *client
 }
 
-var features = []*feature{withJoin, withReplay, withResume, withQuota, withInterrupt}
+var features = []*feature{withJoin, withReplay, withResume, withQuota, withInterrupt, withSlots}
 
 const userHeader = "X-User-ID"
 
@@ -109,6 +110,15 @@ var withInterrupt = &feature{
 	option: func(backend) (middleware.Option, error) { return middleware.WithInterrupt(timeout), nil },
 }
 
+// The pool has one slot, so a follower that needed a slot, or a slot that leaked, would block.
+var withSlots = &feature{
+	name: "slots",
+	option: func(b backend) (middleware.Option, error) {
+		pool, err := slots.New(b.locks, slots.Config{Name: b.name, Size: 1, Wait: timeout})
+		return middleware.WithSlots(pool, user), err
+	},
+}
+
 // A constructor creates the guard. It receives the options of the features that it does not include.
 type constructor struct {
 	name     string
@@ -135,7 +145,8 @@ func (c *constructor) has(f *feature) bool { return slices.Contains(c.includes, 
 // A backend is the Locker of a pod.
 type backend struct {
 	locks  lock.Locker
-	shared bool // whether a second pod can use the same locks
+	shared bool   // whether a second pod can use the same locks
+	name   string // unique name of the deployment
 }
 
 type locker struct {
@@ -147,12 +158,12 @@ type locker struct {
 var lockers = []*locker{
 	{name: "memlock", open: func(*testing.T, *redistest.Server) backend { return backend{locks: memlock.New()} }},
 	{name: "redislock", open: func(t *testing.T, redis *redistest.Server) backend {
-		return backend{openRedislock(t, redis), true}
+		return backend{locks: openRedislock(t, redis), shared: true}
 	}},
 	{name: "redsynclock", localJoin: true, open: func(t *testing.T, redis *redistest.Server) backend {
 		locks, err := redsynclock.New(redis.Client(), redsynclock.WithTimeout(timeout))
 		require.NoError(t, err)
 		t.Cleanup(func() { _ = locks.Close() })
-		return backend{locks, true}
+		return backend{locks: locks, shared: true}
 	}},
 }

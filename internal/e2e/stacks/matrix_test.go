@@ -169,6 +169,7 @@ func (d *deployment) run() result {
 	d.awaitIdle()
 
 	got.Runs = d.model.runs.Load()
+	require.Equal(d.t, d.has(withSlots), len(guardtest.Of[lock.SlotWaited](&d.events)) >= int(got.Runs), "whether each run took a slot")
 	for _, e := range guardtest.Of[lock.Settled](&d.events) {
 		require.NoError(d.t, e.Err)
 		got.Tokens += e.Tokens

@@ -31,6 +31,7 @@ func All(h *history.History) (results []Result) {
 		{"effects", (*checker).effects},
 		{"results", (*checker).results},
 		{"budgets", (*checker).budgets},
+		{"slots", (*checker).slots},
 		{"recovery", (*checker).recovery},
 		{"progress", (*checker).progress},
 	} {

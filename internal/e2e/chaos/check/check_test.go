@@ -59,6 +59,10 @@ func TestChecks(t *testing.T) {
 	resumed := received(200, false, "A 0 k ann x", "A 2 k ann x")
 	resumed.Responses[0].Resumed = true
 	transactions := runs(history.Transaction, &history.Run{ID: "A"}, &history.Run{ID: "B"}).Runs
+	full := slices.Repeat([]*history.Run{run(1, 2000*ms, 4000*ms)}, history.PoolSize)
+	withFullPool := func(other *history.Run) history.History {
+		return runs(history.Slots, append(slices.Clone(full), other)...)
+	}
 	successor := run(2, 2000*ms, 4000*ms)
 	for _, tt := range []struct {
 		check, name         string
@@ -103,6 +107,11 @@ func TestChecks(t *testing.T) {
 		{"budgets", "lost count", withFault(overspent, history.Budgets, 0), 0, 1},
 		{"budgets", "freed slot", runs(history.Concurrent, run(1, 0, 10*ms), run(1, 0, 50*ms), run(1, 20*ms, 50*ms)), 0, 0},
 		{"budgets", "no free slot", runs(history.Concurrent, run(1, 0, 30*ms), run(1, 0, 50*ms), run(1, 20*ms, 50*ms)), 1, 0},
+		{"slots", "freed slot", withFullPool(run(1, 0, 1990*ms)), 0, 0},
+		{"slots", "no free slot", withFullPool(run(1, 3000*ms, 3000*ms)), 1, 0},
+		{"slots", "cancelled late", withFullPool(run(1, 0, 2010*ms)), 1, 0},
+		{"slots", "stops after a pause", withFullPool(run(1, 0, 0, 3000*ms)), 0, 1},
+		{"slots", "lost pool", withFault(withFullPool(run(1, 3000*ms, 3000*ms)), history.Pools, 2500*ms), 0, 1},
 		{"recovery", "stuck key", history.History{Faults: []history.Fault{{Stuck: []string{"key k"}}}}, 1, 0},
 		{"progress", "no requests", history.History{}, 1, 0},
 		{"progress", "only denials", received(503, true), 2, 0},

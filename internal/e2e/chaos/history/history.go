@@ -96,6 +96,7 @@ const (
 	Locks Loss = 1 << iota
 	Records
 	Budgets
+	Pools
 )
 
 // A Fault is an injected fault, from its start to its repair.

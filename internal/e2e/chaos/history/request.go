@@ -14,6 +14,7 @@ const (
 
 	RunsPerBudget  = 4 // runs that fit into a budget of requests, tokens or money
 	ConcurrentRuns = 2 // runs that fit into a concurrency limit
+	PoolSize       = 8 // slots of each pool
 )
 
 // A Route names a guard of the pods.
@@ -35,6 +36,8 @@ const (
 	Tokens      Route = "tokens"
 	Cost        Route = "cost" // a limit of money in the second of three scopes
 	Concurrent  Route = "concurrent"
+	Slots       Route = "slots"
+	LongSlots   Route = "long-slots" // a second pool, whose holder is killed
 )
 
 // A Request describes an HTTP request. Route and Key form the path, and User and
@@ -82,7 +85,7 @@ func (c PodConfig) Supports(route Route) bool {
 		return c.Backend == "postgres"
 	case Rate: // With a Locker outside Redis, each pod counts separately during an outage.
 		return c.Backend != "postgres" && c.Backend != "zookeeper"
-	case Resume:
+	case Resume, Slots, LongSlots:
 		return c.Backend != "quorum"
 	}
 	return true

@@ -26,6 +26,10 @@ func (p *product) addDefect(name string) {
 		p.recorder = forgetfulRecorder{p.recorder}
 	case "result":
 		p.recorder = claimOnlyRecorder{p.recorder}
+	case "slots":
+		p.poolSuffix = fmt.Sprint("@", os.Getpid())
+	case "slot-ttl":
+		p.slotTTL *= 2
 	}
 }
 

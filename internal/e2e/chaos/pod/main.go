@@ -23,6 +23,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/quota"
 	"github.com/reqlock/reqlock/middleware/resume"
+	"github.com/reqlock/reqlock/middleware/slots"
 )
 
 var (
@@ -82,10 +83,16 @@ func routes(p *product, svc *service) http.Handler {
 	if svc.config.Supports(history.Resume) {
 		features[history.Resume] = []middleware.Option{middleware.WithJoin(p.sharer), middleware.WithResume(resume.New(p.redis), user)}
 	}
+	for _, route := range []history.Route{history.Slots, history.LongSlots} {
+		if svc.config.Supports(route) {
+			pool := must(slots.New(p.redis, slots.Config{Name: string(route) + p.poolSuffix, Size: history.PoolSize, Wait: history.Wait}))
+			features[route] = []middleware.Option{middleware.WithSlots(pool, user), middleware.WithTTL(p.slotTTL)}
+		}
+	}
 	mux, engine := http.NewServeMux(), gin.New()
 	mux.Handle("/", engine)
 	for route, options := range features {
-		options = append(options, middleware.WithTTL(history.TTL), middleware.WithWait(history.Wait))
+		options = append([]middleware.Option{middleware.WithTTL(history.TTL), middleware.WithWait(history.Wait)}, options...)
 		guard := must(middleware.NewGuard(p.locks, key, append(options, p.options...)...))
 		if svc.config.Index == 0 {
 			engine.POST(fmt.Sprintf("/%s/:key", route), ginlock.Wrap(guard), gin.WrapH(svc))

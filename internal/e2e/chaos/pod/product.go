@@ -31,6 +31,9 @@ type product struct {
 	recorder middleware.Recorder
 	options  []middleware.Option // additional options of every guard
 
+	poolSuffix string // end of the name of each pool
+	slotTTL    time.Duration
+
 	// PostgreSQL only.
 	db            *pgxpool.Pool
 	transactional middleware.Recorder
@@ -39,7 +42,7 @@ type product struct {
 func connect(config history.PodConfig) *product {
 	dial := proxies(config.Proxies).dial
 	store := must(connectRedis(config))
-	p := &product{redis: store, sharer: join.New(nil), recorder: replay.New(store, retention)}
+	p := &product{redis: store, sharer: join.New(nil), recorder: replay.New(store, retention), slotTTL: history.TTL}
 	switch config.Backend {
 	case "redsync":
 		p.locks = must(redsynclock.New(redis.NewClient(&redis.Options{Addr: config.Redis[0], Dialer: dial})))
