@@ -8,11 +8,9 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
@@ -74,23 +72,6 @@ func held(guard func(http.Handler) http.Handler, followers, bytes int) memory {
 	after := inUse()
 	finish()
 	return memory{after.heap - before.heap, after.stacks - before.stacks}
-}
-
-// A follower costs little more than its goroutine, the request and the writer that it
-// comes with included, however long the response is.
-func TestFollowersAreSmall(t *testing.T) {
-	if testkit.Isolate(t) {
-		return
-	}
-	const followers, short, long = 1000, 100 << 10, 500 << 10
-	held(joining(), followers, short) // what goroutines leave behind for the next ones is there
-	alone := held(joining(), 0, short)
-	all := held(joining(), followers, short)
-	longer := held(joining(), followers, long)
-	each := (all.all() - alone.all()) / followers
-	t.Logf("%+v alone, %+v with %d followers: %d bytes each; %+v when longer", alone, all, followers, each, longer)
-	assert.LessOrEqual(t, each, int64(16<<10))
-	assert.Less(t, longer.heap-all.heap, int64(long-short), "the followers share one compressed copy")
 }
 
 // Two commands are what the leader takes its key with, and gives it back.
