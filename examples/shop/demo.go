@@ -52,7 +52,7 @@ func runSale(ctx context.Context, pool *pgxpool.Pool, mode protection) (sale, er
 	}
 	c := &client{http: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: buyerCount}}}
 	for range podCount {
-		p, err := startPod(ctx, pool.Config().ConnString(), "127.0.0.1:0", mode)
+		p, err := startPod(ctx, pool.Config().ConnString(), "127.0.0.1:0", mode, "")
 		if err != nil {
 			return sale{}, err
 		}

@@ -3,7 +3,9 @@
 package main
 
 import (
+	"cmp"
 	"context"
+	"crypto/rand"
 	_ "embed"
 	"flag"
 	"fmt"
@@ -89,7 +91,9 @@ func migrate(ctx context.Context, pool *pgxpool.Pool) error {
 }
 
 func serve(ctx context.Context, pool *pgxpool.Pool, address string, out io.Writer) error {
-	p, err := startPod(ctx, pool.Config().ConnString(), address, guarded)
+	configured := os.Getenv("WEBHOOK_TOKEN")
+	token := cmp.Or(configured, rand.Text())
+	p, err := startPod(ctx, pool.Config().ConnString(), address, guarded, token)
 	if err != nil {
 		return err
 	}
@@ -97,6 +101,9 @@ func serve(ctx context.Context, pool *pgxpool.Pool, address string, out io.Write
 	item, err := addItem(ctx, pool)
 	if err != nil {
 		return err
+	}
+	if configured == "" {
+		fmt.Fprintf(out, "Webhooks need this token: WEBHOOK_TOKEN=%s\n", token)
 	}
 	fmt.Fprintf(out, "Listening. Try: curl -i -X POST -H 'Idempotency-Key: a' %s/items/%d/buy\n", p.url, item)
 	<-ctx.Done()

@@ -1,16 +1,21 @@
 package main
 
 import (
+	"context"
 	"io"
 	"net/http"
 	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/gin-gonic/gin"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
@@ -28,16 +33,25 @@ func TestDemoOversellsOnlyWithoutProtection(t *testing.T) {
 	assert.Regexp(t, `\nreqlock +100 +100 +0 `, out.String())
 }
 
-func TestRoutes(t *testing.T) {
-	db := pgtest.Database(t)
+// startShop starts a guarded pod with one item.
+func startShop(t *testing.T, db string) (*pod, *pgxpool.Pool) {
 	pool := pgtest.Pool(t, db)
 	require.NoError(t, migrate(t.Context(), pool))
 	_, err := addItem(t.Context(), pool)
 	require.NoError(t, err)
-	p, err := startPod(t.Context(), db, "127.0.0.1:0", guarded)
+	p, err := startPod(t.Context(), db, "127.0.0.1:0", guarded, "secret")
 	require.NoError(t, err)
-	defer p.close()
+	t.Cleanup(p.close)
+	return p, pool
+}
 
+func count(t *testing.T, pool *pgxpool.Pool, from string) (n int) {
+	require.NoError(t, pool.QueryRow(t.Context(), "SELECT count(*) FROM "+from).Scan(&n))
+	return n
+}
+
+func TestRoutes(t *testing.T) {
+	p, _ := startShop(t, pgtest.Database(t))
 	for _, step := range []struct {
 		path, idempotencyKey string
 		status               int
@@ -66,4 +80,47 @@ func TestRoutes(t *testing.T) {
 		assert.Contains(t, string(body), step.body, step)
 		assert.Equal(t, step.replayed, resp.Header.Get(replay.ReplayedHeader), step)
 	}
+}
+
+func TestWebhookProcessesEachEventOnce(t *testing.T) {
+	p, pool := startShop(t, pgtest.Database(t))
+	deliver := func(token, body string) int {
+		req, err := http.NewRequest(http.MethodPost, p.url+"/webhooks/provider", strings.NewReader(body))
+		require.NoError(t, err)
+		req.Header.Set("Authorization", "Bearer "+token)
+		resp, err := http.DefaultClient.Do(req)
+		require.NoError(t, err)
+		require.NoError(t, resp.Body.Close())
+		return resp.StatusCode
+	}
+	const refunded = `{"id":"e1","type":"charge.refunded","charge":1}`
+	assert.Equal(t, 404, deliver("secret", refunded), "the charge does not exist yet")
+	_, err := pool.Exec(t.Context(), "INSERT INTO reqlock_shop.charges (order_id) VALUES (1)")
+	require.NoError(t, err)
+	assert.Equal(t, 401, deliver("wrong", refunded))
+	assert.Equal(t, 200, deliver("secret", refunded))
+	assert.Equal(t, 200, deliver("secret", refunded))
+	assert.Equal(t, 200, deliver("secret", `{"id":"e2","type":"other","charge":1}`))
+	assert.Equal(t, 400, deliver("secret", `{"id":"e3","charge":"x"}`))
+	assert.Equal(t, 1, count(t, pool, "reqlock_shop.refunds"))
+}
+
+func TestCancelledRequestStillWaitsForTheStandby(t *testing.T) {
+	db := pgtest.Start(t, "synchronous_standby_names=vanished", "synchronous_commit=local").URL("postgres")
+	pool := pgtest.Pool(t, db)
+	require.NoError(t, migrate(t.Context(), pool))
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	done := make(chan error, 1)
+	go func() {
+		done <- (&shop{pool: pool}).transact(ctx, func(tx pgx.Tx) error {
+			_, err := tx.Exec(ctx, "SET LOCAL synchronous_commit = on; INSERT INTO reqlock_shop.charges (order_id) VALUES (1)")
+			return err
+		})
+	}()
+	const waiting = "pg_stat_activity WHERE wait_event = 'SyncRep'"
+	require.Eventually(t, func() bool { return count(t, pool, waiting) == 1 }, testkit.LongTimeout, 10*time.Millisecond)
+	cancel()
+	pgtest.Exec(t, db, "SELECT pg_cancel_backend(pid) FROM "+waiting) // in place of the standby's reply
+	require.NoError(t, <-done, "the context has cancelled the commit")
 }

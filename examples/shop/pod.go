@@ -25,13 +25,14 @@ type pod struct {
 	closers []func()
 }
 
-func startPod(ctx context.Context, db, address string, mode protection) (*pod, error) {
+// startPod starts a pod. If webhookToken is empty, the pod has no webhook route.
+func startPod(ctx context.Context, db, address string, mode protection, webhookToken string) (*pod, error) {
 	pool, err := pgxpool.New(ctx, db)
 	if err != nil {
 		return nil, err
 	}
 	p := &pod{closers: []func(){pool.Close}}
-	router, err := p.routes(&shop{pool: pool, protection: mode})
+	router, err := p.routes(&shop{pool: pool, protection: mode}, webhookToken)
 	if err == nil {
 		err = p.listen(address, router)
 	}
@@ -42,7 +43,7 @@ func startPod(ctx context.Context, db, address string, mode protection) (*pod, e
 	return p, nil
 }
 
-func (p *pod) routes(s *shop) (http.Handler, error) {
+func (p *pod) routes(s *shop, webhookToken string) (http.Handler, error) {
 	router := gin.New()
 	router.Use(gin.Recovery())
 	items, orders := router.Group("/items/:id", parseID), router.Group("/orders/:id", parseID)
@@ -60,6 +61,13 @@ func (p *pod) routes(s *shop) (http.Handler, error) {
 		options := []middleware.Option{middleware.WithWait(10 * time.Second), middleware.WithReplay(recorder)}
 		items.Use(ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("item"), ginlock.Value("id")), options...))
 		orders.Use(ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("order"), ginlock.Value("id")), options...))
+		if webhookToken != "" {
+			guard, err := newWebhookGuard(locks, webhookToken)
+			if err != nil {
+				return nil, err
+			}
+			router.POST("/webhooks/provider", ginlock.Wrap(guard), s.receive)
+		}
 	}
 	items.POST("/buy", s.handle(s.buy))
 	orders.POST("/pay", s.handle(s.pay))

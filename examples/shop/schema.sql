@@ -20,3 +20,8 @@ CREATE TABLE IF NOT EXISTS reqlock_shop.charges (
     id       bigserial PRIMARY KEY,
     order_id bigint    NOT NULL
 );
+
+CREATE TABLE IF NOT EXISTS reqlock_shop.refunds (
+    id        bigserial PRIMARY KEY,
+    charge_id bigint    NOT NULL
+);

@@ -95,13 +95,28 @@ func (s *shop) update(ctx context.Context, tx pgx.Tx, sql string, value any, id 
 	return err
 }
 
+// transact runs f in a transaction, and commits it unless f fails.
+func (s *shop) transact(ctx context.Context, f func(pgx.Tx) error) error {
+	tx, err := s.pool.Begin(ctx)
+	if err != nil {
+		return err
+	}
+	defer tx.Rollback(ctx) // does nothing after the commit
+	if err := f(tx); err != nil {
+		return err
+	}
+	// A cancelled COMMIT stops waiting for a synchronous standby. A retry would then get a
+	// receipt that a failover can lose.
+	return tx.Commit(context.WithoutCancel(ctx))
+}
+
 // handle returns a handler that runs act in one transaction.
 func (s *shop) handle(act action) gin.HandlerFunc {
 	return func(c *gin.Context) {
 		ctx := c.Request.Context()
 		var result receipt
 		var saved replay.Response
-		err := pgx.BeginFunc(ctx, s.pool, func(tx pgx.Tx) (err error) {
+		err := s.transact(ctx, func(tx pgx.Tx) (err error) {
 			result, err = act(ctx, tx, c.GetInt64("id"))
 			if err == nil && s.protection == guarded {
 				saved, err = replay.SaveJSON(ctx, pglock.Tx(tx), http.StatusCreated, result)
