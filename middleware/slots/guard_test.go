@@ -192,6 +192,29 @@ func TestDuplicateBehindTheLockNeedsNoSlot(t *testing.T) {
 	})
 }
 
+// An expiringRecorder finds a record only in its second look-up, which precedes the wait for a slot.
+type expiringRecorder struct {
+	middleware.Recorder
+	lookUps int
+}
+
+func (rec *expiringRecorder) Replay(w http.ResponseWriter, r *http.Request, e middleware.Entry) error {
+	if rec.lookUps++; rec.lookUps == 2 {
+		return middleware.ErrBrokenOff
+	}
+	return rec.Recorder.Replay(w, r, e)
+}
+
+func TestExpiredRecordDoesNotBypassThePool(t *testing.T) {
+	inBubble(t, func(t *testing.T, l lock.Locker, p *slots.Pool) {
+		recorder, err := replay.For(l, time.Minute)
+		require.NoError(t, err)
+		h := httplock.Wrap(newGuard(t, l, p, middleware.WithReplay(&expiringRecorder{Recorder: recorder})))(new(model))
+		assertDenied(t, <-post(h, "/", "", "Idempotency-Key", "k"), 429, middleware.NoCapacity)
+		assert.Equal(t, 200, (<-post(h, "/", "", "Idempotency-Key", "k")).Code)
+	})
+}
+
 func TestQuotaIsCheckedBeforeTheWaitAndReservedAfterIt(t *testing.T) {
 	inBubble(t, func(t *testing.T, l lock.Locker, p *slots.Pool) {
 		budget := quota.New(nil, user, func(*http.Request) []quota.Limit { return []quota.Limit{quota.Requests(1, time.Hour)} })
