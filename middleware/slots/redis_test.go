@@ -32,7 +32,7 @@ func TestStoredFormat(t *testing.T) {
 
 	assert.Equal(t, []string{poolKey}, server.Keys("*"))
 	assert.InDelta(t, 24*time.Hour, client.PTTL(t.Context(), poolKey).Val(), float64(time.Minute))
-	members := client.ZRangeByScore(t.Context(), poolKey, &redis.ZRangeBy{Min: "0", Max: "0"}).Val()
+	members := client.ZRangeArgs(t.Context(), redis.ZRangeArgs{Key: poolKey, ByScore: true, Start: 0, Stop: 0}).Val()
 	format := strings.NewReplacer("SESSION", "[A-Z2-7]{26}", "TIME", `[1-9]\d{15}`, "ANN", "49915e0d7d4b402e3017d010bc1c0e83").Replace(`^h SESSION 0000000000000001 ANN
 q ANN TIME SESSION 0000000000000002
 r 0000000000000000 ANN
@@ -191,7 +191,7 @@ func TestCloseSendsReleasesAndEndsRequests(t *testing.T) {
 	finished.Release()
 	require.NoError(t, l.Close())
 
-	assert.Len(t, client.ZRangeByLex(t.Context(), poolKey, &redis.ZRangeBy{Min: "(h ", Max: "(r!"}).Val(), 1, "only the running call remains")
+	assert.EqualValues(t, 1, client.ZLexCount(t.Context(), poolKey, "(h ", "(r!").Val(), "only the running call remains")
 	assert.ErrorIs(t, receive(t, waiter).err, lock.ErrUnavailable)
 	assert.ErrorIs(t, context.Cause(running.Context()), lock.ErrLost)
 	_, err := p.Acquire(t.Context(), "c")
