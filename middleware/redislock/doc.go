@@ -31,10 +31,10 @@
 //	redis-cli ACL SETUSER reqlock on '>secret' '~reqlock:*' resetchannels '&reqlock:inbox:*' \
 //	  +ping +eval +evalsha +time +exists +get +set +del +pexpire +pttl \
 //	  +hget +hset +hdel +zadd +zcard +zrank +zrem +zscore +zpopmin +zremrangebyscore \
-//	  +zrange +xadd +xread +getrange +hmget +mget +zcount \
+//	  +zrange +xadd +xread +getrange +hmget +mget +zcount +zlexcount \
 //	  +subscribe +publish '+pubsub|numsub' +info
 //
-// Add +scan for [Locker.Inspect], and +zlexcount for package slots.
+// Only package slots needs +zlexcount. Add +scan for [Locker.Inspect].
 // Add '+cluster|slots' for a Cluster, +select for a database other than 0, and
 // '+client|setname' for a ClientName. With [WithPrefix], replace "reqlock:".
 //
