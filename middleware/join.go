@@ -18,7 +18,12 @@ const maxTry = time.Second
 func (req *request) join() outcome {
 	g, o := req.guard, req.lockOptions()
 	o.Since = req.arrived // keeps the queue position after following another request
-	deadline := req.arrived.Add(o.Wait)
+	start, shared := req.arrived, req.featureRequest()
+	if req.outageWait != nil {
+		start = time.Now() // lookUp may have waited for an outage
+		shared = shared.WithContext(context.WithValue(shared.Context(), outage.ContextKey{}, &outage.Policy{Wait: req.outageWait}))
+	}
+	deadline := start.Add(o.Wait)
 	call := Call{Key: req.key, Work: req.work, TTL: o.WithDefaults().TTL, Until: deadline, Joined: func() { req.setRole(roleJoined) }}
 	if o.Wait == 0 {
 		call.Until = deadline.Add(maxTry)
@@ -28,7 +33,7 @@ func (req *request) join() outcome {
 	call.Lead = func(w http.ResponseWriter, r *http.Request, run Run) error {
 		attempt := o.WaitUntil(deadline)
 		if attempt.Except = run.Except(); len(attempt.Except) > 0 { // WithWait applies behind an equal request
-			attempt.Wait = max(attempt.Wait, o.WaitUntil(req.arrived.Add(g.acquire.Wait)).Wait)
+			attempt.Wait = max(attempt.Wait, o.WaitUntil(start.Add(g.acquire.Wait)).Wait)
 		}
 		out = req.execute(r.Context(), w, attempt, run)
 		return req.leadError(r.Context(), out)
@@ -36,7 +41,7 @@ func (req *request) join() outcome {
 	var tap modelapi.Tap // finds the format for a follower's error event
 	client := tap.Wrap(req.client, modelapi.Identify)
 	for {
-		led, err := g.sharer.Share(client, req.featureRequest(), call)
+		led, err := g.sharer.Share(client, shared, call)
 		denied, _ := errors.AsType[*DeniedError](err)
 		switch {
 		case led && req.lease != nil:

@@ -12,6 +12,7 @@ import (
 	"github.com/reqlock/reqlock/internal/blocks"
 	"github.com/reqlock/reqlock/internal/degrade"
 	"github.com/reqlock/reqlock/internal/frames"
+	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/runs"
 	"github.com/reqlock/reqlock/internal/transcript"
 	"github.com/reqlock/reqlock/middleware"
@@ -50,7 +51,7 @@ func (r *run) elsewhere(ctx context.Context, c middleware.Call, name string) *vi
 	}
 	s := &source{run: r, others: others, key: c.Key, name: name, id: rand.Text() + blocksSuffix}
 	r.setRemote(true) // Two processes must not follow each other.
-	if err := s.ask(); err != nil {
+	if err := s.connect(outage.From(ctx).Wait); err != nil {
 		r.setRemote(false)
 		go func() { _ = s.say(context.Background(), verbLeave) }() // The request can still arrive.
 		if err != errNotHere && r.context.Err() == nil {           // The other process reports why it refuses.
@@ -73,6 +74,16 @@ func (r *run) setRemote(is bool) {
 	r.of.mu.Lock()
 	defer r.of.mu.Unlock()
 	r.remote = is
+}
+
+// connect repeats ask during an outage. After an outage, the reply of the other process can be late.
+func (s *source) connect(wait *outage.Wait) error {
+	for ctx := s.run.context; ; {
+		err := s.ask()
+		if !wait.Again(ctx, outage.Acquire, err) && (err != errNoReply || !wait.AfterContention(ctx)) {
+			return err
+		}
+	}
 }
 
 // ask requests a mirror from the other process, and waits for the reply.

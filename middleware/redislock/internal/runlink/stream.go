@@ -95,6 +95,9 @@ func (s *stream) do(ctx context.Context, timeout time.Duration, send func(contex
 		}
 		s.server.CheckFailover(err)
 		if retried && !wire.IsRedirect(err) || ctx.Err() != nil {
+			if wire.IsUnreachable(err) {
+				return wire.Unavailable(err)
+			}
 			return err
 		}
 		s.server = s.router.Next(s.key, s.server, err)
