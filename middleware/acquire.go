@@ -6,6 +6,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/outage"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -94,13 +95,22 @@ func (req *request) waitForKey(ctx context.Context, o lock.Options) (lock.Lease,
 	}
 	if req.spending != nil {
 		// An earlier attempt may have used the last of the quota, and its retry costs nothing.
-		if err := req.spending.Look(ctx); is[*DeniedError](err) && !req.hasRecord() {
+		if err := req.spending.Look(ctx); is[*DeniedError](err) && !req.isRetry(ctx, min(o.Wait, maxClaimLag)) {
 			return nil, err
 		}
 	}
 	req.readAhead()
 	req.waited = true
 	return req.callLocker(ctx, o.WaitUntil(deadline), 0)
+}
+
+// maxClaimLag is the time by which a holder's claim can follow its reservation; see startReserve.
+const maxClaimLag = 500 * time.Millisecond
+
+// isRetry reports whether an equal request has a record. With an Idempotency-Key, isRetry looks
+// again after lag.
+func (req *request) isRetry(ctx context.Context, lag time.Duration) bool {
+	return req.hasRecord() || req.entry != nil && req.entry.Keyed && lockcore.Sleep(ctx, lag) && req.hasRecord()
 }
 
 // readAhead reads a small body before the request waits; see needsReadAhead.
