@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
 
@@ -35,13 +34,18 @@ func onceSetup(locks lock.Locker) (*once.Runner, error) {
 
 func onceConsume(ctx context.Context, runner *once.Runner, pool *pgxpool.Pool, messageID string) (int64, bool, error) {
 	invoice, replayed, err := once.Do(ctx, runner, messageID, func(ctx context.Context) (id int64, err error) {
-		err = pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
-			if err := tx.QueryRow(ctx, "INSERT INTO invoices DEFAULT VALUES RETURNING id").Scan(&id); err != nil {
-				return err
-			}
-			return once.Save(ctx, pglock.Tx(tx), id)
-		})
-		return id, err
+		tx, err := pool.Begin(ctx)
+		if err != nil {
+			return 0, err
+		}
+		defer tx.Rollback(ctx)
+		if err := tx.QueryRow(ctx, "INSERT INTO invoices DEFAULT VALUES RETURNING id").Scan(&id); err != nil {
+			return 0, err
+		}
+		if err := once.Save(ctx, pglock.Tx(tx), id); err != nil {
+			return 0, err
+		}
+		return id, tx.Commit(context.WithoutCancel(ctx)) // A cancelled COMMIT skips the synchronous standby.
 	})
 	return invoice, replayed, err
 }
