@@ -21,6 +21,9 @@ func chaos(t *testing.T, args ...string) (status int, verdict string) {
 	p := proctest.Start(t, cmd)
 	<-p.Exited()
 	output := strings.TrimSpace(p.Output())
+	if testkit.Soak {
+		t.Log(output) // has the figures for docs/reference/guarantees.md
+	}
 	return p.ExitCode(), output[strings.LastIndexByte(output, '\n')+1:]
 }
 
