@@ -46,7 +46,9 @@ type WebhookConfig struct {
 // that response. While the handler runs, they wait for it or get 409 or 429.
 //
 // After any other status, a panic or a crash, the next delivery runs the handler. The handler can
-// therefore repeat a part of its work, unless c.Transactions is set.
+// therefore repeat a part of its work, unless c.Transactions is set. A gin handler must set its
+// status even for an empty 200. Otherwise the guard warns and records nothing, because outer
+// middleware could still write an error.
 //
 // The key is keyfuncs.Join(keyfuncs.Const(c.Source), c.EventID). Deliveries with the same key are
 // equal, even if their URLs, headers or bodies differ. Webhook also sets these options, followed

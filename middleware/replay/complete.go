@@ -30,7 +30,7 @@ var (
 	responseHidden = degrade.Problem{
 		Feature: degrade.Replay, Cause: "response_hidden",
 		Message: "the handler hijacked the connection or left the response to outer middleware, " +
-			"so the response cannot be replayed: write the response inside the guard",
+			"so the response cannot be replayed: write the response inside the guard; in gin, an empty response needs c.Status",
 	}
 )
 
