@@ -114,9 +114,13 @@ func (w *Wait) AfterContention(ctx context.Context) bool {
 	if w == nil {
 		return false
 	}
-	t := w.tracker
-	failed := t.failed.Load()
-	return failed != nil && time.Since(*failed) < Aftermath && t.pause(ctx, w.timeLeft(t.Limit))
+	failed := w.tracker.failed.Load()
+	return failed != nil && time.Since(*failed) < Aftermath && w.Pause(ctx)
+}
+
+// Pause is like Again for a failure that concerns only this request. It records no outage.
+func (w *Wait) Pause(ctx context.Context) bool {
+	return w != nil && w.tracker.pause(ctx, w.timeLeft(w.tracker.Limit))
 }
 
 // timeLeft starts the wait with limit, unless it has already started.

@@ -76,11 +76,12 @@ func (r *run) setRemote(is bool) {
 	r.remote = is
 }
 
-// connect repeats ask during an outage. After an outage, the reply of the other process can be late.
+// connect repeats ask during an outage. A missing reply counts as one, because the other process
+// can be waiting for Redis or working through the backlog of a stall.
 func (s *source) connect(wait *outage.Wait) error {
 	for ctx := s.run.context; ; {
 		err := s.ask()
-		if !wait.Again(ctx, outage.Acquire, err) && (err != errNoReply || !wait.AfterContention(ctx)) {
+		if !wait.Again(ctx, outage.Acquire, err) && (err != errNoReply || !wait.Pause(ctx)) {
 			return err
 		}
 	}

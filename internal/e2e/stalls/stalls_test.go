@@ -185,7 +185,7 @@ func TestStallFailsNoRequestAndLosesNothing(t *testing.T) {
 				t.Errorf("user %s, after %v: denied: %s: %v", e.Key, e.Wait, e.Reason, e.Err)
 			}
 			assert.EqualValues(t, users, s.runs.Load())
-			assert.Empty(t, guardtest.Of[lock.Unprotected](&s.events))
+			assert.Empty(t, guardtest.Of[lock.Unprotected](&s.events), "%v", guardtest.Of[lock.Degraded](&s.events))
 		})
 	}
 }

@@ -95,7 +95,7 @@ func (s *stream) do(ctx context.Context, timeout time.Duration, send func(contex
 		}
 		s.server.CheckFailover(err)
 		if retried && !wire.IsRedirect(err) || ctx.Err() != nil {
-			if wire.IsUnreachable(err) {
+			if wire.IsUnreachable(err) || errors.Is(err, redis.ErrPoolTimeout) { // the backlog after a stall fills the pool
 				return wire.Unavailable(err)
 			}
 			return err
