@@ -209,10 +209,12 @@ func FuzzReadRequest(f *testing.F) {
 	for _, body := range bodies {
 		f.Add([]byte(streamed(body)))
 	}
+	f.Add([]byte(`{"model":"m"}`))
 	f.Fuzz(func(t *testing.T, body []byte) {
 		r, ok := modelapi.ReadRequest(post("/"), body)
 		if !ok {
-			require.Zero(t, r)
+			require.EqualExportedValues(t, modelapi.Request{}, r)
+			require.Equal(t, string(body), withUsage(t, post("/completions"), string(body)))
 			return
 		}
 		require.GreaterOrEqual(t, r.Prompt, int64(1))
