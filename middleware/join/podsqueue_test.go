@@ -3,6 +3,7 @@ package join_test
 import (
 	"context"
 	"net/http"
+	"slices"
 	"testing"
 	"time"
 
@@ -84,25 +85,30 @@ func TestPodsKeepThePlaceOfTheirArrival(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	addr := server.Addr()
-	awaitQueue := func(n int64) {
+	awaitQueue := func(n int, without string) (tokens []string) {
 		require.Eventually(t, func() bool {
-			return server.Client().ZCard(t.Context(), "reqlock:{u}:queue").Val() == n
+			tokens = server.Client().ZRange(t.Context(), "reqlock:{u}:queue", 0, -1).Val()
+			return len(tokens) == n && !slices.Contains(tokens, without)
 		}, patience, time.Millisecond)
+		return tokens
 	}
 	all := servePods(t, setup{}, addr, addr, addr)
 	deadline, endWait := context.WithCancel(t.Context())
 	all[2].locks.Locker = impatientLocker{all[2].locks.Locker, deadline}
 	_, first := all[0].lead(all[0].request(http.MethodPost, "/", "A"))
 	b := all[2].send(all[2].request(http.MethodPost, "/", "B"))
-	awaitQueue(1)
+	rejected := awaitQueue(1, "")[0] // Redis can still have this token after the rejection
 	c := all[1].send(all[1].request(http.MethodPost, "/", "B"))
 	all[2].watched(2)
+	// Redis computes c's arrival from its age, so the result is late by the delay of the command.
+	// The gap between c and d must exceed that delay.
+	time.Sleep(500 * time.Millisecond)
 	d := all[0].send(all[0].request(http.MethodPost, "/", "D"))
 	all[0].queued(1)
 	endWait()
 	assert.Equal(t, http.StatusTooManyRequests, b.head().StatusCode)
 	all[1].queued(1) // instead of b
-	awaitQueue(2)
+	awaitQueue(2, rejected)
 	first.end()
 	all.answers(c, "b")
 	all.answers(d, "d")

@@ -308,6 +308,7 @@ func TestFailuresWhileHeld(t *testing.T) {
 				case <-finish:
 					answerDone(w, r)
 				case <-r.Context().Done():
+				case <-t.Context().Done(): // otherwise a failed test cannot close its server
 				}
 			}, middleware.WithTTL(ttl))
 			answered := make(chan answer, 1)
@@ -318,9 +319,9 @@ func TestFailuresWhileHeld(t *testing.T) {
 			case a := <-answered:
 				require.Fail(t, "denied", "%+v", a)
 			}
-			// The connections for release and renewal, which are opened ahead, are
-			// there: a second later they would not be missed.
-			require.Eventually(t, func() bool { return idleAfterPing(t, b) >= 2 }, patience, time.Millisecond)
+			// The failure must come after the Locker's warm-up. Its two pings share a
+			// connection if the first has finished before the second starts.
+			require.Eventually(t, func() bool { return idleAfterPing(t, b) >= 1 }, patience, time.Millisecond)
 			f.begin(t, b)
 			if f.lost == nil {
 				select {
