@@ -49,7 +49,7 @@ func (s *site) requireRuns(n int) {
 	require.EqualValues(s.t, n, s.runs.Load())
 }
 
-// A request that is turned away for one limit spends nothing of another.
+// If one limit rejects a request, the request does not count against the other limits.
 func TestRejectedRequestsAreFree(t *testing.T) {
 	eachStore(t, func(t *testing.T, p setup) {
 		gate := guardtest.NewGate()
