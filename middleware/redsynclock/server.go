@@ -94,7 +94,7 @@ func (srv *server) send(ctx context.Context, name string, cmds ...redis.Cmder) e
 		srv.health.Succeeded(ctx)
 	case !errors.Is(err, context.Canceled):
 		if writes {
-			srv.failedWrite.Store(new(name))
+			srv.failedWrite.Store(&name)
 		}
 		err = fmt.Errorf("%s: %w", srv.name, err)
 		srv.health.Failed(ctx, err)
@@ -278,12 +278,12 @@ type votes struct{ taken, expired, failed int }
 
 // countVotes walks the error tree itself, because errors.As finds only the first match.
 func countVotes(err error) (v votes) {
+	var parts []error
 	switch err := err.(type) {
 	case interface{ Unwrap() []error }:
-		for _, part := range err.Unwrap() {
-			p := countVotes(part)
-			v = votes{v.taken + p.taken, v.expired + p.expired, v.failed + p.failed}
-		}
+		parts = err.Unwrap()
+	case interface{ WrappedErrors() []error }: // older versions of redsync use go-multierror
+		parts = err.WrappedErrors()
 	case *redsync.ErrTaken:
 		v.taken = len(err.Nodes)
 	case *redsync.ErrNodeTaken:
@@ -294,6 +294,10 @@ func countVotes(err error) (v votes) {
 		if errors.Is(err, redsync.ErrLockAlreadyExpired) {
 			v.expired = 1
 		}
+	}
+	for _, part := range parts {
+		p := countVotes(part)
+		v = votes{v.taken + p.taken, v.expired + p.expired, v.failed + p.failed}
 	}
 	return v
 }
