@@ -274,8 +274,8 @@ func init() { ginctx.RequestKey = gin.ContextRequestKey }
 func Request(c *gin.Context) *http.Request { return newRequest(c.Request.Context(), c) }
 
 func newRequest(ctx context.Context, c *gin.Context) *http.Request {
-	ctx = context.WithValue(ctx, ginctx.ValuesKey{}, c.Copy().Keys) // Copy holds gin's lock against a concurrent c.Set.
-	if cached, ok := c.Get(gin.BodyBytesKey); ok {                  // set by ShouldBindBodyWith
+	ctx = context.WithValue(ctx, ginctx.ValuesKey{}, c.Copy()) // The type of c.Keys depends on gin's version.
+	if cached, ok := c.Get(gin.BodyBytesKey); ok {             // set by ShouldBindBodyWith
 		body, _ := cached.([]byte)
 		ctx = reqbody.WithCached(ctx, body)
 	}
@@ -309,11 +309,12 @@ func Value(name string) keyfuncs.Func {
 		panic("ginlock: Value: the name is empty")
 	}
 	return func(r *http.Request) (string, error) {
-		all, ok := r.Context().Value(ginctx.ValuesKey{}).(map[any]any)
+		values, ok := r.Context().Value(ginctx.ValuesKey{}).(*gin.Context)
 		if !ok {
 			return "", fmt.Errorf("ginlock: value %q: %w", name, errNotGin)
 		}
-		text, ok := keyText(all[name])
+		value, _ := values.Get(name)
+		text, ok := keyText(value)
 		switch {
 		case !ok:
 			return "", &keyfuncs.Error{Source: "gin value", Name: name, Err: keyfuncs.ErrMalformed, Detail: "its type makes no key"}

@@ -65,6 +65,7 @@ func TestEachMountGuardsOrWarns(t *testing.T) {
 			var seen guardtest.Events
 			router, w := gin.New(), httptest.NewRecorder()
 			router.HandleMethodNotAllowed = true
+			router.GET("/other", ok) // With that option, gin 1.10.0 panics if it has no route.
 			router.Use(gin.Recovery())
 			tt.mount(router, ginlock.New(memlock.New(), user, middleware.WithObserver(seen.Observe)))
 			router.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/", nil))

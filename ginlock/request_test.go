@@ -76,11 +76,10 @@ func TestValue(t *testing.T) {
 func TestUnsetValueIsMissing(t *testing.T) {
 	c, _ := gin.CreateTestContext(httptest.NewRecorder())
 	c.Request = request(t, http.MethodPost, "/", "")
-	type other struct{}
 	for range 2 {
 		_, err := ginlock.Value("user")(ginlock.Request(c))
 		require.ErrorIs(t, err, keyfuncs.ErrMissing)
-		c.Set(other{}, "not a name") // In the second round, another value is set.
+		c.Set("other", "value") // In the second round, another value is set.
 	}
 }
 

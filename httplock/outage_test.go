@@ -13,6 +13,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
@@ -38,7 +39,7 @@ func (s *service) load(perSecond, keys int) *load {
 	var all sync.WaitGroup
 	post := func(key string, replies *[]reply) {
 		l.mu.Lock()
-		start := new(time.Now())
+		start := base.Ptr(time.Now())
 		l.running[start] = true
 		l.mu.Unlock()
 		a := s.post(client, key)

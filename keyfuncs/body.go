@@ -16,6 +16,7 @@ import (
 
 	"github.com/tidwall/gjson"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/request/reqbody"
 )
 
@@ -31,10 +32,10 @@ const valueTooLong = "the value is too long: the limit is 1 MiB"
 
 // bodyError converts an error of package reqbody to the error of a Func.
 func bodyError(source, name string, err error) error {
-	if format, ok := errors.AsType[reqbody.FormatError](err); ok {
+	if format, ok := base.As[reqbody.FormatError](err); ok {
 		return malformed(source, name, string(format))
 	}
-	if _, ok := errors.AsType[*http.MaxBytesError](err); ok || errors.Is(err, reqbody.ErrFull) {
+	if _, ok := base.As[*http.MaxBytesError](err); ok || errors.Is(err, reqbody.ErrFull) {
 		return fmt.Errorf("keyfuncs: reading the request body: %w", err)
 	}
 	if errors.Is(err, reqbody.ErrConsumed) {

@@ -126,7 +126,7 @@ func denyInput(err error, serverFault Reason) error {
 	if errors.Is(err, keyfuncs.ErrMissing) || errors.Is(err, keyfuncs.ErrMalformed) {
 		return deny(NoKey, strings.TrimPrefix(err.Error(), "keyfuncs: "), err)
 	}
-	if tooLarge, ok := errors.AsType[*http.MaxBytesError](err); ok {
+	if tooLarge, ok := base.As[*http.MaxBytesError](err); ok {
 		return deny(BodyTooLarge, BodyTooLarge.detail()+": the limit is "+strconv.FormatInt(tooLarge.Limit, 10)+" bytes", err)
 	}
 	return deny(serverFault, "", err)

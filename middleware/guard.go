@@ -119,7 +119,7 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 		return req.respond(req.reject(err))
 	}
 	if req.joinable {
-		joining := new(req) // a copy, so that only joinable requests escape to the heap
+		joining := base.Ptr(req) // a copy, so that only joinable requests escape to the heap
 		req.buffers = reqbody.Account{}
 		defer joining.buffers.Close()
 		return req.respond(joining.preferRecord(joining.join()))
@@ -316,13 +316,13 @@ func (req *request) runHandler() outcome {
 	req.cause = endCause(ctx, req.next, !sent.Written() && respwriter.RouterMayRespond(w))
 	if err := respwriter.RejectionFrom(ctx).Err(); err != nil && ctx.Err() == nil && !sent.Written() {
 		req.cause = ErrFailed // like a server error, the denial is not recorded
-		return outcome{ran: true, denial: new(req.denialFor(err)), encoding: encoding}
+		return outcome{ran: true, denial: base.Ptr(req.denialFor(err)), encoding: encoding}
 	}
 	reason := reasonFor(req.cause)
 	if reason == "" || req.outerResponds() || sent.Written() && !partial(w, req.r, sent) {
 		return outcome{ran: true, bypassed: req.scope.bypassed()}
 	}
-	return outcome{ran: true, partial: sent.Written(), denial: new(newDenial(reason, 0, req.cause)), encoding: encoding}
+	return outcome{ran: true, partial: sent.Written(), denial: base.Ptr(newDenial(reason, 0, req.cause)), encoding: encoding}
 }
 
 // reportRejectionInStream adds an error event to a stream that has ended early, after a quota

@@ -155,7 +155,7 @@ func (req *request) join() outcome {
 	client := tap.Wrap(req.client, modelapi.Identify)
 	for {
 		led, err := g.sharer.Share(client, shared, call)
-		denied, _ := errors.AsType[*DeniedError](err)
+		denied, _ := base.As[*DeniedError](err)
 		switch {
 		case led && req.lease != nil:
 			if out.denial == nil { // only the Sharer can tell what the leader's client has received

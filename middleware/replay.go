@@ -148,7 +148,7 @@ func (req *request) lookUp() (out outcome, done bool) {
 		return req.replayed(err), true
 	case errors.Is(err, ErrInProgress):
 		req.entry.inProgress = req.entry.Keyed
-		if claimed, ok := errors.AsType[*stores.ClaimedError](err); ok {
+		if claimed, ok := base.As[*stores.ClaimedError](err); ok {
 			req.entry.claimFence = claimed.Fence
 		}
 	case errors.Is(err, ErrNoRecord):

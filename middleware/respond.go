@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -82,7 +83,7 @@ func denyCancelled(ctx context.Context) error {
 }
 
 // reject returns the outcome of a request whose handler will not run because of err.
-func (req *request) reject(err error) outcome { return outcome{denial: new(req.denialFor(err))} }
+func (req *request) reject(err error) outcome { return outcome{denial: base.Ptr(req.denialFor(err))} }
 
 // rejectShared is like reject for the error of an operation that several requests
 // share. This request's own cancellation takes precedence.
@@ -92,7 +93,7 @@ func (req *request) rejectShared(err error) outcome {
 
 // denialFor converts the error of any stage to a complete Denial.
 func (req *request) denialFor(err error) Denial {
-	if denied, ok := errors.AsType[*DeniedError](err); ok {
+	if denied, ok := base.As[*DeniedError](err); ok {
 		d := newDenial(denied.Reason, cmp.Or(denied.RetryAfter, req.retryAfter(nil)), denied.Err)
 		d.Detail, d.Header, d.Scope = cmp.Or(denied.Detail, d.Detail), denied.Header, denied.Scope
 		if d.RetryAfter == maxRetryAfter && d.Header.Get("X-Should-Retry") == "false" {
@@ -100,7 +101,7 @@ func (req *request) denialFor(err error) Denial {
 		}
 		return d
 	}
-	switch outage, _ := errors.AsType[*lock.UnavailableError](err); {
+	switch outage, _ := base.As[*lock.UnavailableError](err); {
 	case errors.Is(err, lock.ErrBusy):
 		return newDenial(Busy, req.retryAfter(err), err)
 	case errors.Is(err, lock.ErrQueueFull):
@@ -120,7 +121,7 @@ func (req *request) denialFor(err error) Denial {
 // there is one.
 func (req *request) retryAfter(err error) time.Duration {
 	ahead := 1
-	if busy, ok := errors.AsType[*lock.BusyError](err); ok {
+	if busy, ok := base.As[*lock.BusyError](err); ok {
 		ahead = busy.Ahead
 	}
 	return req.guard.holds.estimate(req.key, ahead, req.elapsed())

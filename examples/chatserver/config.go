@@ -261,7 +261,7 @@ func parseRedis(addr string) (*redis.Options, error) {
 	}
 	o, err := redis.ParseURL(addr)
 	if err != nil {
-		if _, hasURL := errors.AsType[*url.Error](err); hasURL {
+		if errors.As(err, new(*url.Error)) {
 			return nil, errors.New("-redis: " + must)
 		}
 		return nil, fmt.Errorf("-redis: %s: %w", must, err)

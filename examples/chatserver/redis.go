@@ -62,7 +62,7 @@ func awaitRedis(ctx context.Context, c config) error {
 
 // temporary reports whether waiting can fix err. It cannot fix a wrong password.
 func temporary(err error) bool {
-	_, replied := errors.AsType[redis.Error](err)
+	replied := errors.As(err, new(redis.Error))
 	return !replied || redis.IsLoadingError(err) || strings.HasPrefix(err.Error(), "BUSY ")
 }
 
@@ -74,7 +74,8 @@ func ping(ctx context.Context, o redis.Options) error {
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
 	err := client.Ping(ctx).Err()
-	if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
+	var timeout net.Error
+	if errors.As(err, &timeout) && timeout.Timeout() {
 		return fmt.Errorf("no reply within %v", pingTimeout)
 	}
 	return err

@@ -29,7 +29,7 @@ func newRouter(b backend, g guards, demo *page.Page, metrics, inspector http.Han
 	router := gin.New()
 	router.HandleMethodNotAllowed = true
 	router.RedirectTrailingSlash = false // API clients do not expect redirects.
-	router.UseEscapedPath = true         // A session name may contain an escaped slash.
+	router.UseRawPath = true             // A session name may contain an escaped slash.
 	router.UnescapePathValues = false    // See unescapeParams.
 	router.Use(logRequest, recoverPanic, limitStalls(writeTimeout), unescapeParams)
 
@@ -46,7 +46,10 @@ func newRouter(b backend, g guards, demo *page.Page, metrics, inspector http.Han
 	router.GET("/page/:file", gin.WrapH(demo))
 	router.NoRoute(unknownRoute(http.StatusNotFound, "unknown_url"))
 	router.NoMethod(unknownRoute(http.StatusMethodNotAllowed, "method_not_supported"))
-	return router
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		r.URL.RawPath = r.URL.EscapedPath() // Without a RawPath, gin matches the decoded path.
+		router.ServeHTTP(w, r)
+	})
 }
 
 // validate reads and checks the body before the guard runs. An invalid request

@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/lockcore/turn"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -115,7 +116,7 @@ func (l *Locker) waitInQueue(ctx context.Context, c *caller) error {
 	if errors.Is(err, turn.ErrQuit) {
 		return l.unavailable(errClosed)
 	}
-	if _, busy := errors.AsType[*lock.BusyError](err); busy {
+	if _, busy := base.As[*lock.BusyError](err); busy {
 		if outage := l.shareAttempt(ctx, c); outage != nil {
 			return outage
 		}

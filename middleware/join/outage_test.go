@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
@@ -102,7 +103,7 @@ type leaderFinder struct {
 
 func (l leaderFinder) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
 	lease, err := l.Locker.Acquire(ctx, key, o)
-	if _, same := errors.AsType[*lock.SameError](err); same {
+	if _, same := base.As[*lock.SameError](err); same {
 		l.found()
 	}
 	return lease, err

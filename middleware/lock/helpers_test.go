@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
@@ -88,7 +89,7 @@ func TestAcquireAllHoldsNothingIfOneKeyIsBusy(t *testing.T) {
 		require.ErrorContains(t, err, " of 3: ")
 		require.NotContains(t, err.Error(), fmt.Sprintf("%q", busy)) // keys can contain personal data
 		require.Nil(t, leases)
-		busyErr, ok := errors.AsType[*lock.BusyError](err)
+		busyErr, ok := base.As[*lock.BusyError](err)
 		require.True(t, ok)
 		require.Equal(t, 1, busyErr.Ahead)
 		require.NoError(t, held.Release(t.Context()))
@@ -153,7 +154,7 @@ func TestAcquireAllAppliesWorkAndInterruptToEachKey(t *testing.T) {
 		context.AfterFunc(first.Context(), func() { _ = first.Release(t.Context()) })
 
 		_, err = lock.AcquireAll(t.Context(), locks, keys, lock.Options{Wait: time.Minute, Work: "work", Interrupt: true})
-		same, ok := errors.AsType[*lock.SameError](err)
+		same, ok := base.As[*lock.SameError](err)
 		require.True(t, ok, "%v", err)
 		require.ErrorIs(t, context.Cause(first.Context()), lock.ErrInterrupted)
 		require.NoError(t, second.Context().Err())

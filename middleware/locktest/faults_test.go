@@ -2,7 +2,6 @@ package locktest_test
 
 import (
 	"context"
-	"errors"
 	"os"
 	"os/exec"
 	"strings"
@@ -13,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/middleware/locktest"
 )
 
@@ -151,7 +151,7 @@ func TestSuiteDetectsEachFault(t *testing.T) {
 		covered[f.detectedBy] = true
 		t.Run(f.fault+" – "+f.detectedBy, func(t *testing.T) {
 			out, err := results[i].out, results[i].err
-			_, failed := errors.AsType[*exec.ExitError](err)
+			_, failed := base.As[*exec.ExitError](err)
 			require.True(t, failed, "the case did not fail: %v\n%s", err, out)
 			assert.Contains(t, out, "--- FAIL: TestSuite/"+subtest(f.detectedBy))
 			assert.NotContains(t, out, "panic:")

@@ -227,7 +227,7 @@ func requireDenied(t *testing.T, lease lock.Lease, err, want error) {
 		require.NotErrorIs(t, err, context.Canceled)
 		require.NotErrorIs(t, err, context.DeadlineExceeded)
 	}
-	busy, ok := errors.AsType[*lock.BusyError](err)
+	busy, ok := base.As[*lock.BusyError](err)
 	require.Equal(t, errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrQueueFull), ok, "ErrBusy and ErrQueueFull come as *lock.BusyError, nothing else does")
 	if ok {
 		require.GreaterOrEqual(t, busy.Ahead, 1)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -72,7 +73,7 @@ func tryNeitherQueuesNorOvertakes(t *testing.T, f Fixture) {
 // requireAhead checks BusyError.Ahead, which is exact if the holder is in the same process.
 func requireAhead(t *testing.T, err error, want int) {
 	t.Helper()
-	busy, ok := errors.AsType[*lock.BusyError](err)
+	busy, ok := base.As[*lock.BusyError](err)
 	require.True(t, ok)
 	require.Equal(t, want, busy.Ahead, "the holder and those waiting before")
 }

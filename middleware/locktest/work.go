@@ -2,12 +2,12 @@ package locktest
 
 import (
 	"context"
-	"errors"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -31,7 +31,7 @@ func enqueueDoing(ctx context.Context, t *testing.T, l lock.Locker, key string, 
 	answers = ask(ctx, l, key, o)
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); {
 		lease, err := l.Acquire(t.Context(), key, lock.Options{TTL: shortTTL, Work: o.Work, Except: o.Except})
-		if same, ok := errors.AsType[*lock.SameError](err); ok {
+		if same, ok := base.As[*lock.SameError](err); ok {
 			return answers, same.Run
 		}
 		requireDenied(t, lease, err, lock.ErrBusy)
@@ -62,7 +62,7 @@ func requireSame(t *testing.T, l lock.Locker, key string, o lock.Options) (run s
 func sameRun(t *testing.T, a answer) string {
 	t.Helper()
 	require.Nil(t, a.lease, "a lease was given out")
-	same, ok := errors.AsType[*lock.SameError](a.err)
+	same, ok := base.As[*lock.SameError](a.err)
 	require.True(t, ok, "not a *lock.SameError: %v", a.err)
 	require.NotEmpty(t, same.Run)
 	require.ErrorIs(t, a.err, lock.ErrBusy)
@@ -87,7 +87,7 @@ func awaitOther(t *testing.T, l lock.Locker, key string, o lock.Options) {
 	require.Eventually(t, func() bool {
 		lease, err := l.Acquire(t.Context(), key, o)
 		require.Nil(t, lease)
-		_, same := errors.AsType[*lock.SameError](err)
+		_, same := base.As[*lock.SameError](err)
 		return !same
 	}, margin, time.Millisecond)
 	requireOther(t, l, key, o)

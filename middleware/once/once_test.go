@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
@@ -250,7 +251,7 @@ func TestRepair(t *testing.T) {
 		requireRefused := func(id string, want records.State) {
 			requireState(id, want)
 			for _, err := range []error{operator.Resolve(ctx, id, "forced"), operator.AllowRetry(ctx, id)} {
-				refused, _ := errors.AsType[*records.StateError](err)
+				refused, _ := base.As[*records.StateError](err)
 				require.Equal(t, &records.StateError{State: want}, refused)
 			}
 		}

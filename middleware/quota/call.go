@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/modelapi"
@@ -116,7 +117,10 @@ func (c *call) send(base http.RoundTripper, out *outgoing) (*http.Response, erro
 	defer func() { // even if base panics, because the reservations would be renewed forever
 		switch {
 		case original == nil && sent.started.Load():
-			c.settle(func(r *Reservation) *bill { return new(r.priceUsage(c.ctx, Usage{Input: r.likelyPrompt()})) })
+			c.settle(func(r *Reservation) *bill {
+				b := r.priceUsage(c.ctx, Usage{Input: r.likelyPrompt()})
+				return &b
+			})
 		case original == nil, original.StatusCode >= http.StatusMultipleChoices:
 			c.cancel()
 		}
@@ -192,9 +196,9 @@ func (c *call) finish() {
 			r.reporter().ReportInBackground(callWithoutUsage, nil)
 		}
 		if succeeded && !response.Known && !response.HasOutput() {
-			return new(r.priceUsage(c.ctx, r.plan.estimate))
+			return base.Ptr(r.priceUsage(c.ctx, r.plan.estimate))
 		}
-		return new(r.priceResponse(c.ctx, response.WithLikelyOutput(), r.likelyPrompt()))
+		return base.Ptr(r.priceResponse(c.ctx, response.WithLikelyOutput(), r.likelyPrompt()))
 	})
 }
 

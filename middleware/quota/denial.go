@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/middleware"
 )
@@ -89,7 +90,7 @@ const maxRetryAfter = 59 * time.Second
 
 // denied converts an [ExceededError] into the response for the client.
 func (p *plan) denied(err error) error {
-	e, ok := errors.AsType[*ExceededError](err)
+	e, ok := base.As[*ExceededError](err)
 	if !ok {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
@@ -134,7 +135,7 @@ func (r *Reservation) Settle(ctx context.Context, tokens int64) error {
 		return ErrEnded
 	}
 	input := min(tokens, r.plan.estimate.Input)
-	return r.end(ctx, new(r.priceUsage(ctx, Usage{Input: input, Output: tokens - input})))
+	return r.end(ctx, base.Ptr(r.priceUsage(ctx, Usage{Input: input, Output: tokens - input})))
 }
 
 // Cancel is like Settle, but charges neither tokens nor the request. After [Reservation.Add] or
@@ -299,7 +300,7 @@ func (b *Budget) look(ctx context.Context, p *plan) error {
 		pt.reply, pt.err = pt.store.Look(ctx, pt.account.Subject, r)
 		return pt.err
 	})
-	if e, ok := errors.AsType[*ExceededError](failure(p.parts)); ok && !e.held {
+	if e, ok := base.As[*ExceededError](failure(p.parts)); ok && !e.held {
 		return e
 	}
 	return storeErr

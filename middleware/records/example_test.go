@@ -23,7 +23,8 @@ func ExampleStateError() {
 	}
 
 	err = runner.AllowRetry(ctx, "message-42")
-	if refused, ok := errors.AsType[*records.StateError](err); ok {
+	var refused *records.StateError
+	if errors.As(err, &refused) {
 		fmt.Println("nothing to repair:", refused.State)
 	}
 	// Output: nothing to repair: complete

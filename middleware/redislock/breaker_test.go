@@ -2,7 +2,6 @@ package redislock_test
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"strings"
 	"sync"
@@ -14,6 +13,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
@@ -330,7 +330,7 @@ func TestGracePeriodAppliesIfTheServerStartsAfterTheLocker(t *testing.T) {
 	require.Eventually(t, func() bool {
 		_, err = l.Acquire(t.Context(), "key", lock.Options{})
 		require.ErrorIs(t, err, lock.ErrUnavailable)
-		unavailable, ok := errors.AsType[*lock.UnavailableError](err)
+		unavailable, ok := base.As[*lock.UnavailableError](err)
 		return ok && unavailable.After > lock.DefaultTTL/2
 	}, patience, 10*time.Millisecond)
 }

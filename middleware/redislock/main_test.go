@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
@@ -325,7 +326,7 @@ func awaitAhead(t *testing.T, l *redislock.Locker, n int) {
 	t.Helper()
 	require.Eventually(t, func() bool {
 		_, err := l.Acquire(t.Context(), "key", lock.Options{})
-		busy, ok := errors.AsType[*lock.BusyError](err)
+		busy, ok := base.As[*lock.BusyError](err)
 		return ok && busy.Ahead == n
 	}, patience, time.Millisecond)
 }

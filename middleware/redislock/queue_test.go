@@ -2,7 +2,6 @@ package redislock_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -12,6 +11,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -123,7 +123,7 @@ func TestMaxQueueAppliesAcrossProcesses(t *testing.T) {
 	_, err := lockers[4].Acquire(t.Context(), "key", lock.Options{Wait: time.Minute, MaxQueue: 3})
 	require.ErrorIs(t, err, lock.ErrQueueFull)
 	require.Less(t, time.Since(start), time.Second)
-	busy, _ := errors.AsType[*lock.BusyError](err)
+	busy, _ := base.As[*lock.BusyError](err)
 	require.Equal(t, 4, busy.Ahead)
 	require.EqualValues(t, 3, server.Client().ZCard(t.Context(), "reqlock:{key}:queue").Val())
 	monitor := server.Monitor(t) // the waiters repeat their acquires, and must not get ErrQueueFull

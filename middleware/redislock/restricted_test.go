@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 )
@@ -43,7 +44,7 @@ func (r restriction) start(t *testing.T) (server *redistest.Server, client func(
 			return filteredConn{conn, r}, err
 		}
 	}
-	return server, func() *redis.Client { return newClient(t, new(o)) }
+	return server, func() *redis.Client { return newClient(t, base.Ptr(o)) }
 }
 
 func (r restriction) pair(t *testing.T) pair {

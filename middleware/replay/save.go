@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/request/ginctx"
 	"github.com/reqlock/reqlock/internal/response/transcript"
 	"github.com/reqlock/reqlock/internal/stores/operation"
@@ -93,7 +94,7 @@ func (s *saver) save(ctx context.Context, tx records.Tx, r Response) error {
 		return errNoClaim
 	}
 	if s.keyed {
-		s.claim.savedStatus.Store(new(r.Status))
+		s.claim.savedStatus.Store(base.Ptr(r.Status))
 	}
 	if err := r.validate(int(s.recorder.maxResponse.Bytes)); err != nil {
 		return err

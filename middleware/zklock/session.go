@@ -114,7 +114,7 @@ func isAnswer(err error) bool {
 }
 
 func isDisconnect(err error) bool {
-	_, network := errors.AsType[net.Error](err)
+	_, network := base.As[net.Error](err)
 	return network || errors.Is(err, zk.ErrConnectionClosed) || errors.Is(err, zk.ErrClosing) ||
 		errors.Is(err, zk.ErrSessionExpired) || errors.Is(err, zk.ErrSessionMoved)
 }

@@ -92,7 +92,7 @@ func gunzip(compressed []byte, memory *meter) ([]byte, error) {
 }
 
 func readError(err error, otherwise string) *Error {
-	if _, ok := errors.AsType[*http.MaxBytesError](err); ok {
+	if errors.As(err, new(*http.MaxBytesError)) {
 		return &Error{Status: http.StatusRequestEntityTooLarge, Message: "The request is larger than 32 MiB.", Code: "body_too_large"}
 	}
 	if errors.Is(err, errNoMemory) {

@@ -61,7 +61,8 @@ func parseChatRequest(body []byte) (*chatRequest, *chatapi.Error) {
 	var req chatRequest
 	if err := json.Unmarshal(body, &req); err != nil {
 		param := ""
-		if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
+		var e *json.UnmarshalTypeError
+		if errors.As(err, &e) {
 			param = e.Field
 		}
 		return invalid(param, "A field of the request has the wrong type.")

@@ -66,8 +66,8 @@ func (m Model) respond(w http.ResponseWriter, r *http.Request, a answer) {
 		return
 	}
 	c := a.completion
-	c.Object, c.Usage = "chat.completion", new(&a.usage)
-	c.Choices = []choice{{Message: &delta{Role: "assistant", Content: new(strings.Join(a.tokens, ""))}, FinishReason: &a.finishReason}}
+	c.Object, c.Usage = "chat.completion", ptr(&a.usage)
+	c.Choices = []choice{{Message: &delta{Role: "assistant", Content: ptr(strings.Join(a.tokens, ""))}, FinishReason: &a.finishReason}}
 	chatapi.WriteJSON(w, http.StatusOK, c)
 }
 
@@ -82,7 +82,7 @@ func (m Model) stream(w http.ResponseWriter, r *http.Request, a answer, includeU
 		chunk.Choices = []choice{{Delta: &d, FinishReason: finishReason}}
 		events.Send(chunk)
 	}
-	send(delta{Role: "assistant", Content: new("")}, nil)
+	send(delta{Role: "assistant", Content: ptr("")}, nil)
 	for _, token := range a.tokens {
 		if !sleep(r.Context(), m.Delay) {
 			events.Abort(r.Context())
@@ -91,11 +91,13 @@ func (m Model) stream(w http.ResponseWriter, r *http.Request, a answer, includeU
 	}
 	send(delta{}, &a.finishReason)
 	if includeUsage {
-		chunk.Choices, chunk.Usage = []choice{}, new(&a.usage)
+		chunk.Choices, chunk.Usage = []choice{}, ptr(&a.usage)
 		events.Send(chunk)
 	}
 	events.Done()
 }
+
+func ptr[T any](v T) *T { return &v }
 
 // sleep waits for d and reports whether ctx is still active.
 func sleep(ctx context.Context, d time.Duration) bool {

@@ -18,7 +18,8 @@ func writeNetworkError(w http.ResponseWriter, r *http.Request, err error) {
 		return
 	}
 	slog.Error("upstream request failed", "err", err)
-	if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
+	var timeout net.Error
+	if errors.As(err, &timeout) && timeout.Timeout() {
 		chatapi.WriteError(w, &chatapi.Error{Status: http.StatusGatewayTimeout, Message: "The upstream did not respond in time.", Code: "upstream_timeout"})
 		return
 	}

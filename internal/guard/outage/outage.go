@@ -127,13 +127,13 @@ func (w *Wait) Again(ctx context.Context, stage Stage, err error) bool {
 		limit = 0
 	}
 	left := w.timeLeft(limit)
-	if known, ok := errors.AsType[*lock.UnavailableError](err); ok && known.After > left {
+	if known, ok := base.As[*lock.UnavailableError](err); ok && known.After > left {
 		return false
 	}
 	if !w.pause(ctx, left) {
 		return false
 	}
-	t.failed.Store(new(time.Now())) // the request can hold a lock, so the aftermath starts only now
+	t.failed.Store(base.Ptr(time.Now())) // the request can hold a lock, so the aftermath starts only now
 	return true
 }
 

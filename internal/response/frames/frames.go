@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/response/blocks"
 	"github.com/reqlock/reqlock/internal/response/transcript"
 	"github.com/reqlock/reqlock/middleware"
@@ -114,7 +115,7 @@ func Last(err error, trailer http.Header) Frame {
 		return Encode(End, &trailer)
 	}
 	b := broken{Text: err.Error()}
-	d, ok := errors.AsType[*middleware.DeniedError](err)
+	d, ok := base.As[*middleware.DeniedError](err)
 	switch {
 	case ok:
 		b.Why, b.Reason, b.RetryAfter, b.Detail, b.Header = denied, d.Reason, d.RetryAfter, d.Detail, d.Header
