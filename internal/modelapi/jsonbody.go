@@ -1,0 +1,63 @@
+package modelapi
+
+import (
+	"bytes"
+	"errors"
+
+	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+)
+
+// A jsonBody reads JSON objects, or the array of chunks that Gemini streams without alt=sse.
+type jsonBody struct {
+	scanner jsonscan.Scanner
+	decoder decoder
+	element jsonscan.Value // current value, relative to its array element
+	isArray bool
+	foreign bool // the body belongs to no model API
+}
+
+func (b *jsonBody) Write(p []byte) (int, error) {
+	if !b.foreign {
+		b.scanner.Scan(p, b)
+	}
+	return len(p), nil
+}
+
+// Visit implements [jsonscan.Visitor].
+func (b *jsonBody) Visit(v *jsonscan.Value) {
+	if b.foreign {
+		return
+	}
+	d := &b.decoder
+	if path, ok := bytes.CutPrefix(v.Path, []byte(".#")); ok {
+		b.isArray, b.element = true, *v
+		v = &b.element
+		v.Path, v.Depth = path, v.Depth-1
+	}
+	d.Visit(v)
+	if v.Depth > 0 {
+		return
+	}
+	d.applyEvent(b.isArray)
+	if b.isArray {
+		b.foreign = d.api != Gemini && (d.api != UnknownAPI || !d.known)
+	} else {
+		b.foreign = !d.known && v.Kind != jsonscan.Object
+	}
+}
+
+func (b *jsonBody) end() Result {
+	d := &b.decoder
+	err := b.scanner.End()
+	switch {
+	case b.foreign, b.isArray && d.api == UnknownAPI:
+		return Result{Complete: true}
+	case !d.known && d.isDocument:
+		return Result{Complete: true, Failed: d.failed, IsCount: d.isCount}
+	case !d.known:
+		return d.result(true, false)
+	case b.isArray, d.api == Ollama:
+		return d.streamResult(err != nil)
+	}
+	return d.result(!d.failed && !errors.Is(err, jsonscan.ErrTruncated), err == nil)
+}
