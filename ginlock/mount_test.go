@@ -25,15 +25,20 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
+func forwardTo(router *gin.Engine, path string) gin.HandlerFunc {
+	return func(c *gin.Context) {
+		c.Request.URL.Path = path
+		router.HandleContext(c)
+		c.Abort() // Otherwise gin 1.10 runs a part of the target's chain again.
+	}
+}
+
 // Each request lacks its key, so 400 shows that the guard has handled it.
 func TestEachMountGuardsOrWarns(t *testing.T) {
 	type fn = gin.HandlerFunc
 	const warning = "guard/no_route"
 	ok := func(c *gin.Context) { c.String(http.StatusOK, "ok") }
 	reject := func(c *gin.Context) { c.AbortWithStatus(http.StatusUnauthorized) }
-	forwardTo := func(r *gin.Engine) fn {
-		return func(c *gin.Context) { c.Request.URL.Path = "/new"; r.HandleContext(c) }
-	}
 	for name, tt := range map[string]struct {
 		mount    func(r *gin.Engine, guard fn)
 		status   int
@@ -54,11 +59,11 @@ func TestEachMountGuardsOrWarns(t *testing.T) {
 			r.Use(guard, func(c *gin.Context) { c.Request.Header.Set("X-User-ID", "u") })
 			r.NoRoute(guard, ok)
 		}, 200, ""},
-		"Use and a forwarding NoRoute": {func(r *gin.Engine, guard fn) { r.Use(guard).POST("/new", ok); r.NoRoute(forwardTo(r)) }, 400, ""},
+		"Use and a forwarding NoRoute": {func(r *gin.Engine, guard fn) { r.Use(guard).POST("/new", ok); r.NoRoute(forwardTo(r, "/new")) }, 400, ""},
 		"NoRoute of a second engine": {func(r *gin.Engine, guard fn) {
 			inner := gin.New()
 			inner.NoRoute(guard, ok)
-			r.POST("/", forwardTo(inner))
+			r.POST("/", forwardTo(inner, "/new"))
 		}, 400, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -116,7 +121,7 @@ func TestForwardedResponseIsReplayed(t *testing.T) {
 				router := gin.New()
 				router.Use(gin.LoggerWithWriter(io.Discard), ginlock.New(memlock.New(), tt.key, opts...))
 				for from, to := range map[string]string{"/v1": "/v2", "/v2": "/v3"} {
-					router.POST(from, func(c *gin.Context) { c.Request.URL.Path = to; router.HandleContext(c) })
+					router.POST(from, forwardTo(router, to))
 				}
 				router.POST("/v3", func(c *gin.Context) { c.Header("X-Run", fmt.Sprint(runs.Add(1))) }, tt.handler)
 				srv := sitetest.Serve(t, router, false)
@@ -158,7 +163,7 @@ func (w *slowCommit) Header() http.Header {
 func TestForwardedHeaderIsNotReadDuringItsCommit(t *testing.T) {
 	router := gin.New()
 	router.Use(ginlock.New(memlock.New(), keyfuncs.Const("order"), middleware.WithJoin(join.New(nil))))
-	router.POST("/v1", func(c *gin.Context) { c.Request.URL.Path = "/v2"; router.HandleContext(c) })
+	router.POST("/v1", forwardTo(router, "/v2"))
 	router.POST("/v2", func(c *gin.Context) { c.String(http.StatusOK, "row"); c.Writer.Flush() })
 	for range 20 {
 		w := &slowCommit{ResponseRecorder: httptest.NewRecorder()}
@@ -173,7 +178,7 @@ func TestForwardedPanicIsNotReplayed(t *testing.T) {
 	for _, text := range []string{"", "half"} {
 		router := gin.New()
 		router.Use(gin.Recovery(), ginlock.New(memlock.New(), keyfuncs.Const("order"), middleware.WithReplay(replay.New(nil, time.Minute))))
-		router.POST("/v1", func(c *gin.Context) { c.Request.URL.Path = "/v2"; router.HandleContext(c) })
+		router.POST("/v1", forwardTo(router, "/v2"))
 		router.POST("/v2", func(c *gin.Context) {
 			if c.Status(http.StatusOK); text != "" {
 				c.String(http.StatusOK, text)
