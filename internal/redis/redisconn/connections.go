@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"os"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -59,8 +60,15 @@ func (cs *Connections) add(conn net.Conn) net.Conn {
 		}
 	}
 	cs.open.Store(tracked, nil)
-	return tracked
+	handle := &connHandle{tracked}
+	runtime.AddCleanup(handle, (*trackedConn).abort, tracked)
+	return handle
 }
+
+// A connHandle is the only reference that go-redis has to a connection. After a failed handshake,
+// go-redis 9.22 drops the connection without closing it, and [Connections] would keep it open
+// forever. The socket is therefore closed when the handle is garbage collected.
+type connHandle struct{ *trackedConn }
 
 type trackedConn struct {
 	net.Conn
@@ -111,6 +119,7 @@ func (c *trackedConn) Write(b []byte) (int, error) {
 	c.sent.CompareAndSwap(0, now())
 	n, err := c.Conn.Write(b)
 	c.checkSilence(err)
+	c.checkHandshake(err)
 	return n, err
 }
 
@@ -124,7 +133,16 @@ func (c *trackedConn) Read(b []byte) (int, error) {
 		}
 	}
 	c.checkSilence(err)
+	c.checkHandshake(err)
 	return n, err
+}
+
+// checkHandshake closes a connection whose first command has failed without a reply. That happens
+// to every new connection of a stall, so it cannot wait for the collection of the [connHandle].
+func (c *trackedConn) checkHandshake(err error) {
+	if err != nil && c.sent.Load() != 0 && c.firstRoundTrip.Load() == 0 {
+		c.abort()
+	}
 }
 
 // checkSilence ignores timeouts that say nothing about other connections: those of a

@@ -9,6 +9,7 @@ package redisconn
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"reflect"
 	"slices"
@@ -204,6 +205,22 @@ func HooksOf[C redis.Client | redis.ClusterClient](client *C) func() []redis.Hoo
 		list := reflect.NewAt(snapshot, unsafe.Pointer(current.Load())).Elem().FieldByName("slice")
 		return *(*[]redis.Hook)(list.Addr().UnsafePointer())
 	}
+}
+
+// CheckHooks returns the warning for a client whose hooks [HooksOf] cannot read, and otherwise nil.
+func CheckHooks(client redis.UniversalClient) error {
+	readable := true
+	switch client := client.(type) {
+	case *redis.Client:
+		readable = HooksOf(client) != nil
+	case *redis.ClusterClient:
+		readable = HooksOf(client) != nil
+	}
+	if readable {
+		return nil
+	}
+	return fmt.Errorf("the hooks of go-redis %s cannot be read, so the Locker's own connections skip your DialHooks, "+
+		"and redsynclock does not batch commands; upgrade reqlock, or use an earlier go-redis", redis.Version())
 }
 
 // field returns the zero Value unless v is a struct that has the field.

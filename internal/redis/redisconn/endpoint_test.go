@@ -1,0 +1,65 @@
+package redisconn_test
+
+import (
+	"io"
+	"net"
+	"runtime"
+	"runtime/debug"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/redis/redisconn"
+)
+
+// failHandshakes sends ten commands to a server that greets each connection with reply, and then
+// stays silent. It returns a function that reports whether the client has closed all connections.
+func failHandshakes(t *testing.T, reply string) (allClosed func() bool) {
+	const commands = 10
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = listener.Close() })
+	var accepted, closed atomic.Int32
+	go func() {
+		for {
+			conn, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			accepted.Add(1)
+			go func() {
+				defer conn.Close()
+				_, _ = conn.Read(make([]byte, 1))
+				_, _ = io.WriteString(conn, reply)
+				_, _ = io.Copy(io.Discard, conn)
+				closed.Add(1)
+			}()
+		}
+	}()
+
+	app := redis.NewClient(&redis.Options{Addr: listener.Addr().String(), Password: "secret"})
+	t.Cleanup(func() { _ = app.Close() })
+	endpoint := redisconn.FromClient(app, 50*time.Millisecond)
+	t.Cleanup(func() { _ = endpoint.Close() })
+	client := endpoint.NewClient(2)
+	for range commands {
+		require.Error(t, client.Ping(t.Context()).Err())
+	}
+	return func() bool { return closed.Load() > 0 && closed.Load() == accepted.Load() }
+}
+
+func TestStalledHandshakeClosesItsSocket(t *testing.T) {
+	defer debug.SetGCPercent(debug.SetGCPercent(-1))
+	require.Eventually(t, failHandshakes(t, ""), 5*time.Second, 10*time.Millisecond)
+}
+
+func TestRefusedHandshakeLeaksNoSocket(t *testing.T) {
+	allClosed := failHandshakes(t, "-WRONGPASS invalid password\r\n-WRONGPASS invalid password\r\n")
+	require.Eventually(t, func() bool {
+		runtime.GC()
+		return allClosed()
+	}, 5*time.Second, 10*time.Millisecond)
+}
