@@ -1,17 +1,14 @@
 package quota
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/http"
 	"slices"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
-	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/request/constkey"
 	"github.com/reqlock/reqlock/internal/reservations"
@@ -172,117 +169,4 @@ func WithTransport() Option {
 func WithCharge(f func(context.Context, Call) Micros) Option {
 	err := base.ErrorIf(f == nil, "WithCharge: the function is nil")
 	return base.Option(err, func(b *Budget) { b.charge = f })
-}
-
-// A Balance is the state of an account under one limit. The amounts are requests, tokens or [Micros].
-type Balance struct {
-	Used  int64         // including running reservations; can exceed the limit
-	Left  int64         // never negative
-	Reset time.Duration // time until Used is zero if nothing else is used; 0 for [Concurrent]
-}
-
-// Balance returns the balance of a under l, and spends nothing. The unit and the window of l
-// select the counter. While Redis is unavailable, the error is lock.ErrUnavailable.
-func (b *Budget) Balance(ctx context.Context, a Account, l Limit) (Balance, error) {
-	if err := cmp.Or(b.checkAccount(a, l), context.Cause(ctx)); err != nil {
-		return Balance{}, err
-	}
-	closed := l.stored(time.Now())
-	closed.N = 0 // a rejection reports the usage without the request
-	reply, err := b.store.In(namespace(a, l)).Look(ctx, a.Subject, reservations.Reservation{ID: "look", Limits: []reservations.Limit{closed}, TTL: TTL})
-	if err != nil {
-		return Balance{}, err
-	}
-	s := reply.Standings[0]
-	return Balance{Used: s.Spent, Left: l.left(s), Reset: s.Reset}, nil
-}
-
-// Adjust adds delta to the usage of a in the current window of l. Other limits and accounts do
-// not change. A negative delta is a refund. The usage does not fall below the running
-// reservations, so raise the limit to grant more than it allows. l must not be [Concurrent].
-//
-// One call takes effect at most once. After lock.ErrUnavailable or a cancellation the outcome is
-// unknown, so read the balance before you call Adjust again.
-func (b *Budget) Adjust(ctx context.Context, a Account, l Limit, delta int64) error {
-	if delta < -maxN || delta > maxN {
-		return fmt.Errorf("quota: Adjust by %d: must be from %d to %d", delta, int64(-maxN), int64(maxN))
-	}
-	return b.adjust(ctx, a, l, delta)
-}
-
-// Reset is like [Budget.Adjust], but removes all usage except the running reservations.
-func (b *Budget) Reset(ctx context.Context, a Account, l Limit) error {
-	return b.adjust(ctx, a, l, -reservations.Everything)
-}
-
-func (b *Budget) adjust(ctx context.Context, a Account, l Limit, delta int64) error {
-	if err := cmp.Or(b.checkAccount(a, l), context.Cause(ctx)); err != nil {
-		return err
-	}
-	if l.kind == reservations.Slots {
-		return errors.New("quota: a Concurrent limit counts running requests, and cannot be adjusted or reset")
-	}
-	return b.store.In(namespace(a, l)).Adjust(ctx, a.Subject, l.stored(time.Now()), delta)
-}
-
-// A Job describes work outside an HTTP request. If [Transport] charges its calls, it needs only
-// Limits; see [NewContext].
-type Job struct {
-	Limits   map[Account][]Limit // the accounts to charge, each with its limits
-	Model    string              // the argument for the function of [WithPrices]
-	Estimate Estimate
-}
-
-// ReserveJob reserves one request and the estimate from all limits of the job, or from none. The
-// caller must end the Reservation with Settle or Cancel. For valid arguments, the error is an
-// [ExceededError], [ErrUnknownModel], [lock.ErrUnavailable] or the cause of ctx.
-//
-// While Redis is unavailable, a [Calendar] limit causes lock.ErrUnavailable. Without one, the
-// limits are counted in this process only.
-func (b *Budget) ReserveJob(ctx context.Context, job Job) (*Reservation, error) {
-	accounts := slices.SortedFunc(maps.Keys(job.Limits), func(x, y Account) int {
-		return cmp.Or(indexOf(b.scopes, x.Scope)-indexOf(b.scopes, y.Scope), cmp.Compare(x.Subject, y.Subject))
-	})
-	p := &plan{budget: b}
-	for _, a := range accounts {
-		if err := b.checkAccount(a, job.Limits[a]...); err != nil {
-			return nil, err
-		}
-		p.add(a, job.Limits[a])
-	}
-	return b.reserveForModel(ctx, p, job.Model, job.Estimate)
-}
-
-// Reserve is like [Budget.ReserveJob] for one subject and no model. It uses the scope with the
-// empty name, or else the first scope.
-func (b *Budget) Reserve(ctx context.Context, subject string, limits []Limit, tokens int64) (*Reservation, error) {
-	a := Account{b.scopes[max(indexOf(b.scopes, ""), 0)].Name, subject}
-	if err := cmp.Or(b.checkAccount(a, limits...), checkTokens(tokens)); err != nil {
-		return nil, err
-	}
-	p := &plan{budget: b}
-	p.add(a, limits)
-	return b.reserveForModel(ctx, p, "", Estimate{Completion: tokens})
-}
-
-func (b *Budget) reserveForModel(ctx context.Context, p *plan, model string, e Estimate) (_ *Reservation, err error) {
-	if err := checkTokens(e.Prompt, max(e.Completion, 0)); err != nil {
-		return nil, err
-	}
-	p.model = model
-	p.price, err = b.priceOf(model)
-	switch {
-	case err == nil:
-		p.exemptFreeModel()
-	case errors.Is(err, ErrUnknownModel) && model == "" && e == Estimate{}: // its calls name their models
-		p.setRule(needsRoom)
-	case p.limitsCost():
-		return nil, err
-	}
-	p.setEstimate(e)
-	r, err := b.reserve(ctx, p, guard.Env{})
-	if err == nil {
-		r.isJob, r.ctx = true, context.WithoutCancel(ctx)
-	}
-	return r, err
 }

@@ -1,0 +1,98 @@
+package modelapi
+
+import (
+	"bytes"
+
+	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+)
+
+// This file reads OpenAI's Responses API.
+
+func (q *requestReader) collectResponses(v value) {
+	switch string(v.Path) {
+	case ".input":
+		q.hasInput = q.hasInput || v.isTextOrArray()
+		q.prompt.add(v.content)
+	case ".instructions":
+		q.prompt.add(v.content)
+	case ".prompt": // an object refers to a stored prompt
+		q.generates = q.generates || v.isObject()
+	case ".max_output_tokens":
+		q.readMaxOutput(v)
+	}
+}
+
+// A responsesEvent is a stream event or a whole body.
+type responsesEvent struct {
+	isResponse bool // "object" is "response"
+	numbered   bool // the event has a sequence number or refers to an output item
+	failed     bool
+	running    bool
+	background bool
+	id         []byte
+	output     content
+	usage      usage
+}
+
+func (e *responsesEvent) reset() { *e = responsesEvent{id: e.id[:0]} }
+
+func (e *responsesEvent) collect(v value) {
+	switch string(v.Path) {
+	case ".object":
+		e.isResponse = v.is("response")
+	case ".sequence_number", ".output_index":
+		e.numbered = true
+	case ".status", ".response.status":
+		e.failed, e.running = v.is("failed"), v.is("queued") || v.is("in_progress")
+	case ".output", ".delta":
+		e.output = v.content
+	case ".id", ".response.id":
+		e.id = append(e.id[:0], v.Text...)
+	case ".output.#.type", ".response.output.#.type":
+		if v.is("web_search_call") {
+			e.usage.details[Searches].add(counter{1, true})
+		}
+	case ".response.background":
+		e.background = v.Kind == jsonscan.True
+	default:
+		path, _ := cutPath(v.Path, ".response")
+		if name, ok := cutPath(path, ".usage."); ok {
+			e.usage.readOpenAI(name, v)
+		}
+	}
+}
+
+func (e *responsesEvent) apply(env *envelope, p *progress) bool {
+	if e.isResponse && !env.streamed {
+		p.addOutput(e.output)
+		p.report(&e.usage)
+		p.id, p.failed, p.background = string(e.id), e.failed, e.running
+		return true
+	}
+	name, ok := bytes.CutPrefix(env.eventType, []byte("response."))
+	if !ok {
+		return false
+	}
+	recognised := true
+	switch string(name) {
+	case "created":
+		p.beginResponse()
+		p.id, p.background = string(e.id), e.background
+	case "completed", "incomplete", "done": // incomplete: a token limit or filter ended the answer
+		p.done, p.failed = true, p.failed || e.failed
+	case "failed":
+		p.done, p.failed = true, true
+	case "queued", "in_progress", "output_item.added", "output_item.done":
+	case "audio.delta", "output_audio.delta": // the delta is not text
+	case "output_text.delta", "function_call_arguments.delta", "reasoning_summary_text.delta":
+		p.addOutput(e.output)
+	default: // a rarer event, or an application's own event with a similar name
+		recognised = e.numbered
+		if bytes.HasSuffix(name, []byte(".delta")) {
+			p.addOutput(e.output)
+		}
+	}
+	p.known = true
+	p.report(&e.usage)
+	return recognised
+}

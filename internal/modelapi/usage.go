@@ -1,0 +1,212 @@
+package modelapi
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"strconv"
+
+	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+)
+
+// Usage is the number of tokens of each kind that has its own price. No token counts twice.
+type Usage struct{ Input, CacheRead, CacheWrite, Output int64 }
+
+// Total returns the tokens of all kinds.
+func (u Usage) Total() int64 { return u.Input + u.CacheRead + u.CacheWrite + u.Output }
+
+// A Detail is a count that providers can price separately. Its tokens are also part of the [Usage].
+type Detail int
+
+// The details that responses report.
+const (
+	CacheWrite1h Detail = iota
+	AudioInput
+	AudioOutput
+	ImageOutput
+	Searches
+	numDetails
+)
+
+// A Share is what one model has used for a response.
+type Share struct {
+	Model   string // model that an iteration names, or "" for the requested model
+	Usage   Usage
+	Details [numDetails]int64
+}
+
+// add adds other to s, or subtracts it if sign is -1.
+func (s *Share) add(other Share, sign int64) {
+	add := func(n *int64, delta int64) { *n = min(max(*n+sign*delta, 0), maxReported) }
+	add(&s.Usage.Input, other.Usage.Input)
+	add(&s.Usage.CacheRead, other.Usage.CacheRead)
+	add(&s.Usage.CacheWrite, other.Usage.CacheWrite)
+	add(&s.Usage.Output, other.Usage.Output)
+	for i, n := range other.Details {
+		add(&s.Details[i], n)
+	}
+}
+
+// maxModels bounds the memory for one response. Further models count as the requested model.
+const maxModels = 16
+
+// addShare adds s to the share of the same model in shares.
+func addShare(shares []Share, s Share) []Share {
+	if i := slices.IndexFunc(shares, func(other Share) bool { return other.Model == s.Model }); i >= 0 {
+		shares[i].add(s, 1)
+	} else if len(shares) < maxModels {
+		return append(shares, s)
+	}
+	return shares
+}
+
+// count returns v as a non-negative integer. It saturates at [math.MaxInt64].
+func (v value) count() (n int64, ok bool) {
+	if v.Kind != jsonscan.Number {
+		return 0, false
+	}
+	if n, err := strconv.ParseInt(string(v.Text), 10, 64); err == nil {
+		return max(n, 0), n >= 0
+	}
+	f, err := strconv.ParseFloat(string(v.Text), 64)
+	switch {
+	case f < 0, f != math.Trunc(f), err != nil && !math.IsInf(f, 1):
+		return 0, false
+	case f >= math.MaxInt64:
+		return math.MaxInt64, true
+	default:
+		return int64(f), true
+	}
+}
+
+// maxReported is the largest token count that is believed. Sums of such counts cannot overflow.
+const maxReported = 1 << 53
+
+// A counter is a token count that a response may report.
+type counter struct {
+	n        int64
+	reported bool
+}
+
+func (c *counter) read(v value) {
+	if n, ok := v.count(); ok && n <= maxReported {
+		c.update(counter{n, true})
+	}
+}
+
+// update applies a later report. Reports are cumulative, so the later one wins. The exception
+// is zero, which some servers send for a count that an earlier event has reported.
+func (c *counter) update(later counter) {
+	if later.n > 0 || !c.reported {
+		*c = later
+	}
+}
+
+// add adds a count from another model call.
+func (c *counter) add(other counter) {
+	*c = counter{min(c.n+other.n, maxReported), c.reported || other.reported}
+}
+
+// usage is what a response reports about its tokens.
+type usage struct {
+	input, toolInput      counter
+	cacheRead, cacheWrite counter // parts of input, unless cacheIsExtra is true
+	output, reasoning     counter
+	total                 counter
+	details               [numDetails]counter
+	cacheIsExtra          bool
+
+	// Gateways and applications mix Anthropic's member names with OpenAI's.
+	anthropicCache, anthropicInput bool
+}
+
+// inputTokens includes the cached tokens.
+func (u *usage) inputTokens() int64 {
+	if u.cacheIsExtra {
+		return u.input.n + u.toolInput.n + u.cacheRead.n + u.cacheWrite.n
+	}
+	return u.input.n + u.toolInput.n
+}
+
+func (u *usage) outputTokens() int64 { return u.output.n + u.reasoning.n }
+func (u *usage) totalTokens() int64  { return cmp.Or(u.total.n, u.inputTokens()+u.outputTokens()) }
+
+// isWhole reports whether the total covers both input and output.
+func (u *usage) isWhole() bool { return u.total.reported || u.input.reported && u.output.reported }
+
+// readOpenAI reads a member of the usage object of Chat Completions or Responses.
+func (u *usage) readOpenAI(name []byte, v value) {
+	switch string(name) {
+	case "prompt_tokens", "input_tokens":
+		u.input.read(v)
+		u.anthropicInput = string(name) == "input_tokens"
+	case "prompt_tokens_details.cached_tokens", "input_tokens_details.cached_tokens",
+		"cached_tokens", "num_cached_tokens", "prompt_cache_hit_tokens": // Kimi, Mistral, DeepSeek
+		u.cacheRead.read(v)
+	case "prompt_tokens_details.cache_write_tokens", "input_tokens_details.cache_write_tokens":
+		u.cacheWrite.read(v)
+	case "cache_read_input_tokens", "cache_creation_input_tokens", "cache_creation.ephemeral_1h_input_tokens", "server_tool_use.web_search_requests":
+		u.readAnthropic(name, v)
+		u.anthropicCache = true
+	case "prompt_tokens_details.audio_tokens", "input_tokens_details.audio_tokens", "input_token_details.audio_tokens":
+		u.details[AudioInput].read(v)
+	case "completion_tokens_details.audio_tokens", "output_tokens_details.audio_tokens":
+		u.details[AudioOutput].read(v)
+	case "completion_tokens_details.image_tokens", "output_tokens_details.image_tokens":
+		u.details[ImageOutput].read(v)
+	case "completion_tokens", "output_tokens": // includes reasoning tokens
+		u.output.read(v)
+	case "total_tokens":
+		u.total.read(v)
+	}
+}
+
+// placeCache decides whether the input from readOpenAI excludes the cached tokens.
+func (u *usage) placeCache() {
+	cached := u.cacheRead.n + u.cacheWrite.n
+	separate := u.input.n + cached + u.output.n
+	switch {
+	case cached == 0:
+	case cached > u.input.n:
+		u.cacheIsExtra = u.anthropicCache || u.total.n >= separate
+	case u.total.n > 0:
+		u.cacheIsExtra = u.anthropicCache && u.total.n >= separate
+	default:
+		u.cacheIsExtra = u.anthropicCache && u.anthropicInput
+	}
+	if u.cacheIsExtra && u.total.n > 0 {
+		u.total.n = max(u.total.n, separate)
+	}
+}
+
+// cutPath is bytes.CutPrefix for a constant prefix, which the compiler compares without a call.
+func cutPath(path []byte, prefix string) (rest []byte, found bool) {
+	if len(path) < len(prefix) || string(path[:len(prefix)]) != prefix {
+		return path, false
+	}
+	return path[len(prefix):], true
+}
+
+func (u *usage) isZero() bool { return *u == usage{} }
+
+// update merges the usage of a later event.
+func (u *usage) update(later *usage) {
+	if u.isZero() {
+		*u = *later
+		return
+	}
+	u.cacheIsExtra = later.cacheIsExtra || u.cacheIsExtra && later.input.n == 0
+	u.input.update(later.input)
+	u.cacheRead.update(later.cacheRead)
+	u.cacheWrite.update(later.cacheWrite)
+	u.toolInput.update(later.toolInput)
+	u.output.update(later.output)
+	u.reasoning.update(later.reasoning)
+	u.total.update(later.total)
+	for i := range u.details {
+		u.details[i].update(later.details[i])
+	}
+	if u.total.reported { // it may cover only one of the events
+		u.total.n = max(u.total.n, u.inputTokens()+u.outputTokens())
+	}
+}
