@@ -34,6 +34,7 @@ type Tap struct {
 	mode          Mode
 	outerEncoding []string
 	fromModel     bool // set by ExpectModel
+	unbuffered    bool // set by DisableProxyBuffering
 
 	status  int // 0 until the header is final
 	format  Format
@@ -75,6 +76,10 @@ func (t *Tap) Wrap(w http.ResponseWriter, mode Mode) http.ResponseWriter {
 // ExpectModel declares that the request calls a model. A body that is only an error is then
 // incomplete. For other requests, such a body can be the final result, as for a declined card.
 func (t *Tap) ExpectModel() { t.fromModel = true }
+
+// DisableProxyBuffering adds "X-Accel-Buffering: no" to an event stream that lacks this header.
+// Otherwise nginx delays the events.
+func (t *Tap) DisableProxyBuffering() { t.unbuffered = true }
 
 // InUse reports whether a feature has called Wrap. OnFinal does not count.
 func (t *Tap) InUse() bool { return t.out != nil && t.mode != ReadStreams }
@@ -175,6 +180,9 @@ func (t *Tap) commit(status int) {
 	t.status, t.format = status, formatOf(status, t.Header(), t.outerEncoding)
 	if t.mode == HideUsage && t.format.AcceptsEvents() {
 		t.Header().Del("Content-Length")
+	}
+	if t.unbuffered && t.format.Framing == Events && headerValues(t.Header(), "X-Accel-Buffering") == nil {
+		t.Header().Set("X-Accel-Buffering", "no")
 	}
 }
 
