@@ -27,6 +27,9 @@ import (
 // handler uses the leader's context. Any cancellation of that context, except a
 // disconnect, stops the handler for all clients.
 //
+// A shared event stream gets "X-Accel-Buffering: no" for nginx, unless the handler has
+// set that header.
+//
 // Guards with the same Locker can share a Sharer. If one URL leads to different
 // handlers, use different keys. A guard does not join inside a shared response, or
 // inside a guard with the same Sharer.
@@ -152,6 +155,7 @@ func (req *request) join() outcome {
 		return req.leadError(r.Context(), out)
 	}
 	var tap modelapi.Tap // finds the format for a follower's error event
+	tap.DisableProxyBuffering()
 	client := tap.Wrap(req.client, modelapi.Identify)
 	for {
 		led, err := g.sharer.Share(client, shared, call)
