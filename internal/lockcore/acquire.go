@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore/turn"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -85,6 +86,9 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.
 }
 
 func (l *Locker) acquire(ctx context.Context, c *caller) (*lease, error) {
+	if l.load.Overloaded() {
+		return nil, l.unavailable(lag.ErrOverloaded)
+	}
 	if err := l.checkAvailable(); err != nil {
 		return nil, err
 	}
@@ -263,7 +267,7 @@ func (l *Locker) leadAttempt(ctx context.Context, c *caller) (ls *lease, err err
 		if l.sessions != nil { // in other back ends, one dead shard would slow down the others
 			l.limiter.adapt(err == nil, time.Since(start), l.config.Timeout)
 		}
-		l.limiter.leave(errors.Is(err, lock.ErrUnavailable))
+		l.limiter.leave(err)
 	}(time.Now())
 
 	// The call in flight can be one that shareAttempt started. Its result counts
@@ -271,17 +275,27 @@ func (l *Locker) leadAttempt(ctx context.Context, c *caller) (ls *lease, err err
 	for led := false; !led && !errors.Is(err, lock.ErrUnavailable); {
 		_, err, _ = l.attempts.Do(c.key, func() (_ any, err error) {
 			led = true
-			abandoned := l.abandonedClaims(c.key)
-			ls, err = l.attempt(ctx, c)
-			if errors.Is(err, lock.ErrBusy) && l.releaseIfHolder(ctx, abandoned) {
-				ls, err = l.attempt(ctx, c)
-			}
+			ls, err = l.attemptDespiteAbandoned(ctx, c)
 			c.state.record(err)
 			c.state.reachable.Store(!errors.Is(err, lock.ErrUnavailable))
 			return nil, err
 		})
 	}
 	return ls, err
+}
+
+// attemptDespiteAbandoned repeats the attempt if an abandoned claim of this process was in its way.
+func (l *Locker) attemptDespiteAbandoned(ctx context.Context, c *caller) (*lease, error) {
+	abandoned := l.abandonedClaims(c.key)
+	ls, err := l.attempt(ctx, c)
+	if !errors.Is(err, lock.ErrBusy) {
+		return ls, err
+	}
+	free, releaseErr := l.releaseIfHolder(ctx, abandoned)
+	if free {
+		return l.attempt(ctx, c)
+	}
+	return nil, cmp.Or(releaseErr, err)
 }
 
 // shareAttempt is called before the local queue rejects a caller. It waits for

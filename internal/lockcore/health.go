@@ -3,11 +3,12 @@ package lockcore
 import (
 	"context"
 	"errors"
+	"fmt"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -61,7 +62,8 @@ func (h *Health) Err() error {
 	return h.probeErr
 }
 
-// Failed records a failed call.
+// Failed records a failed call. [lag.ErrOverloaded] only starts the probe, which
+// then decides whether there is an outage.
 func (h *Health) Failed(ctx context.Context, err error) {
 	h.mu.Lock()
 	if h.lifetime.Err() != nil {
@@ -69,7 +71,7 @@ func (h *Health) Failed(ctx context.Context, err error) {
 		return
 	}
 	h.lastFailure, h.answered = time.Now(), false
-	first := h.failedSince.IsZero()
+	first := h.failedSince.IsZero() && !errors.Is(err, lag.ErrOverloaded)
 	if first {
 		h.failedSince = h.lastFailure
 	}
@@ -102,9 +104,10 @@ func (h *Health) probeUntilReachable() {
 	start := time.Now()
 	for repeated := false; ; repeated = true {
 		next := time.Now().Add(ProbeInterval(start))
-		ctx, cancel := context.WithTimeout(h.lifetime, h.timeout)
-		failing := h.recordProbe(h.probe(ctx))
-		cancel()
+		failing := h.recordProbe(h.runProbe())
+		if err := h.unreportedOutage(); err != nil {
+			h.Failed(h.lifetime, err)
+		}
 		if !failing && repeated && base.Sleep(h.lifetime, quietPeriod) && h.Err() == nil {
 			h.Succeeded(h.lifetime) // an idle process reports the recovery, too
 		}
@@ -112,6 +115,32 @@ func (h *Health) probeUntilReachable() {
 			return
 		}
 	}
+}
+
+// runProbe counts a silence as an outage also in a busy process, unless the process
+// is too busy to read a reply.
+func (h *Health) runProbe() error {
+	ctx, cancel := lag.WithTimeout(h.lifetime, h.timeout)
+	defer cancel()
+	err := h.probe(ctx)
+	switch {
+	case !errors.Is(err, lag.ErrOverloaded):
+		return err
+	case lag.Congested():
+		return nil
+	default:
+		return fmt.Errorf("%s: no reply", h.name)
+	}
+}
+
+// unreportedOutage returns the probe's error if no call has reported the outage.
+func (h *Health) unreportedOutage() error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if !h.failedSince.IsZero() {
+		return nil
+	}
+	return h.probeErr
 }
 
 // recordProbe reports whether the outage continues.
@@ -135,129 +164,4 @@ func (h *Health) Close() {
 	h.stop()
 	h.mu.Unlock()
 	h.prober.Wait()
-}
-
-// maxInFlight limits concurrent attempts. Without a limit, a burst of distinct
-// keys would queue in the driver's connection pool until all calls time out,
-// including renewals and releases.
-const maxInFlight = 128
-
-// minInFlight is the limit of attempts after a timeout. See [limiter.adapt].
-const minInFlight = 8
-
-// maxCongestedWaiters limits the callers that wait for a slot under lasting overload.
-// A longer queue completes no more calls, and its goroutines cost memory and CPU time.
-const maxCongestedWaiters = 8 * maxInFlight
-
-var errTooManyCalls = errors.New("too many calls are in flight")
-
-const (
-	maxReleases    = 256 // the limit of concurrent releases
-	maxReleaseWait = 8   // the number of timeouts for which a release waits for a slot
-)
-
-// A limiter is a semaphore that rejects its waiters during an outage.
-type limiter struct {
-	slots   chan struct{}
-	failing atomic.Bool // whether the latest call met an outage
-
-	// The limiter is congested from a wait longer than slowWait until a slot is free.
-	// A burst that arrives before then is not limited.
-	slowWait  time.Duration
-	congested atomic.Bool
-	waiters   atomic.Int64
-
-	mu     sync.Mutex
-	excess int // the number of calls in flight beyond the slots
-
-	adapting sync.Mutex
-	withheld int       // the number of slots that adapt occupies
-	raised   time.Time // the time at which adapt last freed a slot
-}
-
-// enter waits for a slot for at most timeout. If it returns nil, the caller must
-// call leave.
-func (lim *limiter) enter(ctx context.Context, timeout time.Duration) error {
-	select {
-	case lim.slots <- struct{}{}:
-		lim.congested.Store(false)
-		return nil
-	default:
-	}
-	defer lim.waiters.Add(-1)
-	if lim.waiters.Add(1) > maxCongestedWaiters && lim.congested.Load() {
-		return errTooManyCalls
-	}
-	start := time.Now()
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	select {
-	case lim.slots <- struct{}{}:
-	case <-ctx.Done():
-		return errTooManyCalls
-	}
-	if time.Since(start) > lim.slowWait {
-		lim.congested.Store(true)
-	}
-	if lim.failing.Load() {
-		lim.free()
-		return errors.New("the preceding call failed")
-	}
-	return nil
-}
-
-func (lim *limiter) leave(failed bool) {
-	lim.failing.Store(failed)
-	lim.free()
-}
-
-// occupy counts a release, which must not wait behind attempts. Attempts slow
-// down instead, so that releases cannot pile up. The caller must call free.
-func (lim *limiter) occupy() {
-	lim.mu.Lock()
-	defer lim.mu.Unlock()
-	select {
-	case lim.slots <- struct{}{}:
-	default:
-		lim.excess++
-	}
-}
-
-func (lim *limiter) free() {
-	lim.mu.Lock()
-	defer lim.mu.Unlock()
-	if lim.excess > 0 {
-		lim.excess--
-	} else {
-		<-lim.slots
-	}
-}
-
-// adapt lowers the limit after a timeout, and raises it by one for each quick grant.
-// A session's server works through its calls in order, including those that have
-// timed out, so too many attempts would make all later calls time out as well.
-// On a slow link no grant is quick, and the limit rises by one per timeout.
-func (lim *limiter) adapt(granted bool, took, timeout time.Duration) {
-	lim.adapting.Lock()
-	defer lim.adapting.Unlock()
-	if !granted && took >= timeout {
-		for ; lim.withheld < cap(lim.slots)-minInFlight; lim.withheld++ {
-			lim.occupy()
-		}
-	} else if granted && lim.withheld > 0 && (took < timeout/4 || time.Since(lim.raised) > timeout) {
-		lim.withheld, lim.raised = lim.withheld-1, time.Now()
-		lim.free()
-	}
-}
-
-// drain waits until no call is in flight, for at most timeout.
-func (lim *limiter) drain(timeout time.Duration) {
-	for start := time.Now(); time.Since(start) < timeout; time.Sleep(time.Millisecond) {
-		lim.adapting.Lock()
-		idle := len(lim.slots) == lim.withheld
-		lim.adapting.Unlock()
-		if idle {
-			return
-		}
-	}
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -30,6 +31,8 @@ type lease struct {
 	renewed time.Time   // the start of the latest successful acquire or extend
 	expiry  *time.Timer // the timer that ends the lease, even if a renewal hangs
 	upkeep  *time.Timer // the timer that runs maintain
+
+	stopPatient context.CancelFunc // the end of the patient renewal; nil if none is running
 }
 
 func newLease(ctx context.Context, l *Locker, c *caller, claim Claim, fence uint64) *lease {
@@ -73,6 +76,7 @@ func (ls *lease) end(cause error) (earlier error) {
 	ls.cancel(cause)
 	ls.expiry.Stop()
 	ls.upkeep.Stop()
+	ls.endPatientAttempt()
 	ls.locker.mu.Lock()
 	defer ls.locker.mu.Unlock()
 	delete(ls.locker.leases, ls)
@@ -112,7 +116,7 @@ func (l *Locker) release(ctx context.Context, c Claim) error {
 	ctx, cancel := l.callContext(ctx)
 	defer cancel()
 	err := l.backend.Release(ctx, c)
-	l.releases.leave(err != nil && !errors.Is(err, lock.ErrLost))
+	l.releases.leave(err)
 	return err
 }
 
@@ -134,82 +138,6 @@ func (ls *lease) hasEnded() bool {
 
 func (ls *lease) reportLoss(cause error) {
 	base.Notify(context.WithoutCancel(ls.ctx), ls.locker.config.Observer, lock.Lost{Key: ls.claim.Key, Fence: ls.fence, Err: cause})
-}
-
-const (
-	// interruptPoll is how often a holder with Options.Work or Options.Interrupt
-	// checks for an interrupt. Other holders check after each renewal.
-	interruptPoll = 200 * time.Millisecond
-
-	// upkeepTick aligns the timers of all leases, so that their calls share round trips.
-	upkeepTick = 50 * time.Millisecond
-
-	// maxRenewalRetry is the longest pause after a failed renewal.
-	maxRenewalRetry = 250 * time.Millisecond
-)
-
-// ValidUntil returns the end of a lease whose command was sent at the given
-// time. The margin covers clock drift and the store's rounding to milliseconds.
-func ValidUntil(sent time.Time, ttl time.Duration) time.Time {
-	return sent.Add(ttl - ttl/100 - 2*time.Millisecond)
-}
-
-// nextUpkeep returns the delay until maintain must run. ls.mu must be held.
-func (ls *lease) nextUpkeep() time.Duration {
-	delay := ls.claim.TTL/3 - time.Since(ls.renewed)
-	if delay <= 0 {
-		return base.Jitter(min(ls.claim.TTL/20, maxRenewalRetry))
-	}
-	now := time.Since(ls.locker.created)
-	tick := min(ls.claim.TTL/100, upkeepTick)
-	delay = (now + delay + tick).Truncate(tick) - now
-	if ls.caller.intent != (intent{}) && ls.ctx.Err() == nil {
-		return min(delay, interruptPoll-now%upkeepTick)
-	}
-	return delay
-}
-
-// maintain renews the lease if that is due, checks for an interrupt, and
-// schedules its own next run.
-func (ls *lease) maintain() {
-	ls.mu.Lock()
-	renewed := ls.renewed
-	ls.mu.Unlock()
-
-	// The call must return before the lease expires, because it can succeed on a
-	// quorum while one server hangs.
-	timeout := min(time.Until(ValidUntil(renewed, ls.claim.TTL))*4/5, ls.locker.config.Timeout)
-	ctx, cancel := context.WithTimeout(ls.locker.lifetime, timeout)
-	defer cancel()
-	if time.Since(renewed) >= ls.claim.TTL/3 {
-		ls.renew(ctx)
-	}
-	if ls.ctx.Err() == nil && ctx.Err() == nil {
-		if stop, err := ls.locker.backend.Interrupted(ctx, ls.claim); err == nil && stop {
-			ls.cancel(lock.ErrInterrupted)
-		}
-	}
-
-	ls.mu.Lock()
-	defer ls.mu.Unlock()
-	if ls.ended == nil {
-		ls.upkeep.Reset(ls.nextUpkeep())
-	}
-}
-
-func (ls *lease) renew(ctx context.Context) {
-	sent := time.Now()
-	err := ls.locker.backend.Extend(ctx, ls.claim)
-	if errors.Is(err, lock.ErrLost) {
-		ls.lose(err)
-		return
-	}
-	ls.mu.Lock()
-	defer ls.mu.Unlock()
-	if err == nil && ls.expiry.Stop() {
-		ls.renewed = sent
-		ls.expiry.Reset(time.Until(ValidUntil(sent, ls.claim.TTL)))
-	}
 }
 
 const (
@@ -259,7 +187,7 @@ func (l *Locker) releaseUntilAnswered(ctx context.Context, c Claim) bool {
 	backoff := Backoff{Min: 50 * time.Millisecond, Max: time.Second}
 	for attempts := 1; l.awaitAvailable(ctx); attempts++ {
 		next := time.Now().Add(backoff.Delay(attempts))
-		callCtx, cancel := context.WithTimeout(ctx, l.config.Timeout)
+		callCtx, cancel := lag.WithTimeout(ctx, l.config.Timeout)
 		err := l.backend.Release(callCtx, c)
 		cancel()
 		if err == nil || errors.Is(err, lock.ErrLost) || !base.Sleep(ctx, time.Until(next)) {
@@ -289,17 +217,26 @@ func (l *Locker) abandonedClaims(key string) []Claim {
 
 // releaseIfHolder frees a key if one of its abandoned claims holds it, and reports
 // whether the key is free now. Without it, a retry right after an outage could be
-// rejected because of its own earlier attempt.
-func (l *Locker) releaseIfHolder(ctx context.Context, abandoned []Claim) bool {
+// rejected because of its own earlier attempt. For the same reason, a failure
+// must not be reported as contention.
+func (l *Locker) releaseIfHolder(ctx context.Context, abandoned []Claim) (free bool, err error) {
 	if len(abandoned) == 0 {
-		return false
+		return false, nil
 	}
-	ctx, cancel := l.callContext(ctx)
+	readCtx, cancel := l.callContext(ctx)
 	defer cancel()
-	token, err := l.backend.Holder(ctx, abandoned[0].Key)
-	if i := slices.IndexFunc(abandoned, func(c Claim) bool { return c.Token == token }); i >= 0 {
-		err = l.backend.Release(ctx, abandoned[i])
-		return err == nil || errors.Is(err, lock.ErrLost)
+	token, err := l.backend.Holder(readCtx, abandoned[0].Key)
+	if err != nil {
+		return false, l.unavailable(err)
 	}
-	return err == nil && token == ""
+	i := slices.IndexFunc(abandoned, func(c Claim) bool { return c.Token == token })
+	if i < 0 {
+		return token == "", nil
+	}
+	ctx, cancel = l.callContext(ctx)
+	defer cancel()
+	if err := l.backend.Release(ctx, abandoned[i]); err != nil && !errors.Is(err, lock.ErrLost) {
+		return false, l.unavailable(err)
+	}
+	return true, nil
 }

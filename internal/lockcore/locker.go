@@ -24,6 +24,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore/turn"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -43,7 +44,7 @@ var errClosed = errors.New("the Locker is closed")
 type Config struct {
 	Name     string        // the public package's name, for error messages
 	Observer lock.Observer // the receiver of lock.Lost events
-	Timeout  time.Duration // the limit of each Backend call except Wait; 0 selects CallTimeout
+	Timeout  time.Duration // the limit of a Backend call, before lag; 0 selects CallTimeout
 }
 
 // A Locker implements [lock.Locker] on a [Backend].
@@ -56,6 +57,7 @@ type Locker struct {
 	attempts singleflight.Group // the attempt in flight, by key
 	limiter  limiter            // the limit of attempts
 	releases limiter
+	load     lag.Gauge
 
 	lifetime context.Context // cancelled by Close, with mu held
 	stop     context.CancelFunc
@@ -110,16 +112,19 @@ func (l *Locker) checkAvailable() error {
 	return nil
 }
 
-// unavailable does not wrap cause, so that a back end's timeout cannot be
+// unavailable wraps no cause except overload, so that a back end's timeout cannot be
 // mistaken for the caller's own deadline.
 func (l *Locker) unavailable(cause error) error {
+	if errors.Is(cause, lag.ErrOverloaded) {
+		return fmt.Errorf("%s: %w", l.config.Name, cause)
+	}
 	return fmt.Errorf("%s: %w: %v", l.config.Name, lock.ErrUnavailable, cause)
 }
 
 // callContext returns the context for a call to the back end. It ignores the
 // cancellation of ctx, because an aborted call has an unknown outcome.
 func (l *Locker) callContext(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(context.WithoutCancel(ctx), l.config.Timeout)
+	return lag.WithTimeout(context.WithoutCancel(ctx), l.config.Timeout)
 }
 
 // A Claim is one attempt to hold a key, and the lock that results from it.
@@ -145,7 +150,12 @@ type Backend interface {
 	Wait(ctx context.Context, key string, attempts int, last time.Time)
 
 	// Extend restarts the TTL. If the claim no longer holds the key, Extend
-	// returns [lock.ErrExpired] or [lock.ErrStolen].
+	// returns [lock.ErrExpired] or [lock.ErrStolen]. Two calls for one claim can
+	// run concurrently.
+	//
+	// If [IsPatient] is true, ctx ends with the lease. The call must then wait for
+	// its reply until ctx is done, also if the circuit breaker is open. It must
+	// not delay the other call.
 	Extend(ctx context.Context, c Claim) error
 
 	// Release frees the key if the claim holds it. Otherwise it returns
