@@ -56,6 +56,29 @@ func BenchmarkStream(b *testing.B) {
 	}
 }
 
+// Each operation reads one event with one token.
+func BenchmarkToken(b *testing.B) {
+	for _, bench := range []struct{ name, event string }{
+		{"Chat", hi},
+		{"Responses", textDelta},
+		{"Anthropic", events(`{"type":"content_block_delta","index":0,"delta":{"type":"text_delta","text":"Hi"}}`)},
+		{"Gemini", events(`{"candidates":[{"content":{"role":"model","parts":[{"text":"Hi"}]}}],` +
+			`"usageMetadata":{"promptTokenCount":9,"candidatesTokenCount":1,"totalTokenCount":10},"modelVersion":"g"}`)},
+		{"Interactions", events(`{"index":1,"delta":{"text":"Hi","type":"text"},"event_type":"step.delta"}`)},
+		{"Vercel", events(`{"type":"text-delta","id":"t","delta":"Hi"}`)},
+		{"unknown", events(`{"chat":7,"token":"Hi"}`)},
+	} {
+		b.Run(bench.name, func(b *testing.B) {
+			w, _ := wrap(discard{http.Header{"Content-Type": {eventStream}}}, false)
+			event := []byte(bench.event)
+			b.ReportAllocs()
+			for b.Loop() {
+				_, _ = w.Write(event)
+			}
+		})
+	}
+}
+
 // imageEvent returns a Responses event with an image of the given size.
 func imageEvent(size int) string {
 	return events(`{"type":"response.completed","response":{"output":[{"result":"` + strings.Repeat("A", size) + `"}],"usage":{"total_tokens":21}}}`)
