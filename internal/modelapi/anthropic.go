@@ -6,7 +6,11 @@ import (
 	"strings"
 )
 
-// This file reads Anthropic's Messages API.
+// Anthropic is Anthropic's Messages API.
+var Anthropic = &API{
+	newReader:   func() eventReader { return new(anthropicEvent) },
+	readRequest: (*requestReader).collectAnthropic,
+}
 
 // collectAnthropic reads the members that Chat Completions does not share.
 func (q *requestReader) collectAnthropic(v value) {
@@ -58,9 +62,13 @@ type anthropicEvent struct {
 
 func (e *anthropicEvent) reset() { *e = anthropicEvent{} }
 
-func (e *anthropicEvent) collect(v value) {
+func (e *anthropicEvent) collect(v value, h *hints) {
 	path, _ := cutPath(v.Path, ".message") // message_start wraps a message
 	switch string(path) {
+	case ".model":
+		h.readModel(v)
+	case ".delta.stop_reason":
+		h.awaitsTool = v.is("tool_use") || v.is("pause_turn")
 	case ".content":
 		e.hasBlocks = v.isArray()
 		e.output = v.content

@@ -7,17 +7,6 @@ import (
 	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
 )
 
-// An eventReader reads the events of one API. A body that is not streamed counts as one event.
-// JSON members can come in any order, so a reader first collects them and then interprets them.
-type eventReader interface {
-	// collect receives each value of the current event.
-	collect(value)
-	// apply adds the event to the progress and reports whether the event identifies the API.
-	apply(*envelope, *progress) bool
-	// reset prepares for the next event.
-	reset()
-}
-
 // An envelope holds the members of an event that several APIs share.
 type envelope struct {
 	streamed    bool
@@ -80,36 +69,33 @@ type decoder struct {
 	progress
 	meter      meter
 	envelope   envelope
+	readers    []eventReader // one for each element of apis, or only the reader of the recognised API
 	events     int64
-	model      []byte // latest model that the response has named
 	isCount    bool
-	awaitsTool bool // the latest output asks for another round; not set for Chat and Vercel
 	isDocument bool // the Content-Type declares neither events nor JSON lines
 
 	// These fields matter only while the API is unknown.
 	unknown     generated
 	onlyStart   bool // the only event so far has the type "start"
 	endsInError bool // the latest event has the name "error"
-
-	responses responsesEvent
-	anthropic anthropicEvent
-	gemini    geminiEvent
-	vercel    vercelEvent
-	ollama    ollamaEvent
-	chat      chatEvent
-	active    eventReader // nil until the API is recognised
 }
 
-// readers returns the reader of each [API], starting with Responses.
-func (d *decoder) readers() [Chat]eventReader {
-	return [...]eventReader{&d.responses, &d.anthropic, &d.gemini, &d.vercel, &d.ollama, &d.chat}
+// newDecoder returns a decoder for a response of api, which can be nil.
+func newDecoder(api *API) (d decoder) {
+	if api != nil {
+		d.api, d.known, d.readers = api, true, []eventReader{api.newReader()}
+		return d
+	}
+	d.readers = make([]eventReader, len(apis))
+	for i, api := range apis {
+		d.readers[i] = api.newReader()
+	}
+	return d
 }
-
-func (d *decoder) setAPI(api API) { d.api, d.active, d.known = api, d.readers()[api-Responses], true }
 
 // likelyAPI also uses evidence that is too weak to decide about a charge.
-func (d *decoder) likelyAPI() API {
-	if d.api == UnknownAPI && d.onlyStart {
+func (d *decoder) likelyAPI() *API {
+	if d.api == nil && d.onlyStart {
 		return Vercel
 	}
 	return d.api
@@ -121,34 +107,13 @@ func (d *decoder) Visit(scanned *jsonscan.Value) {
 	if v.Depth <= 1 {
 		d.envelope.collect(v)
 	}
-	switch string(v.Path) {
-	case ".model", ".modelVersion", ".message.model", ".response.model":
-		if v.hasText() {
-			d.model = append(d.model[:0], v.Text...)
-		}
-	case ".delta.stop_reason":
-		d.awaitsTool = v.is("tool_use") || v.is("pause_turn")
-	case ".item.type":
-		d.awaitsTool = !v.is("message")
-	case ".candidates.#.content.parts.#.functionCall", ".message.tool_calls":
-		d.awaitsTool = true
-	case ".candidates.#.content.parts.#.text", ".message.content":
-		d.awaitsTool = d.awaitsTool && !v.hasText()
+	if string(v.Path) == ".model" {
+		d.readModel(v)
 	}
-	if d.active != nil {
-		d.active.collect(v)
-		return
+	for _, reader := range d.readers {
+		reader.collect(v, &d.hints)
 	}
-	// Every value of an application's own JSON takes this path, so the calls are direct.
-	d.responses.collect(v)
-	d.anthropic.collect(v)
-	d.gemini.collect(v)
-	d.chat.collect(v)
-	if v.Depth == 1 {
-		d.ollama.collect(v)
-	}
-	if !d.isDocument {
-		d.vercel.collect(v)
+	if d.api == nil && !d.isDocument {
 		d.envelope.collectUnknown(v)
 	}
 }
@@ -156,8 +121,8 @@ func (d *decoder) Visit(scanned *jsonscan.Value) {
 // applyEvent interprets the values that were collected since the previous event.
 func (d *decoder) applyEvent(streamed bool) {
 	d.envelope.streamed = streamed
-	if d.active != nil {
-		d.active.apply(&d.envelope, &d.progress)
+	if d.api != nil {
+		d.readers[0].apply(&d.envelope, &d.progress)
 	} else if !d.recognise() {
 		d.applyUnknown()
 	}
@@ -168,9 +133,9 @@ func (d *decoder) applyEvent(streamed bool) {
 }
 
 func (d *decoder) recognise() bool {
-	for i, reader := range d.readers() {
+	for i, reader := range d.readers {
 		if reader.apply(&d.envelope, &d.progress) {
-			d.setAPI(Responses + API(i))
+			d.api, d.known, d.readers = apis[i], true, []eventReader{reader}
 			return true
 		}
 	}
@@ -181,7 +146,7 @@ func (d *decoder) applyUnknown() {
 	e := &d.envelope
 	d.onlyStart = d.events == 0 && string(e.eventType) == "start"
 	d.endsInError = e.namedError
-	if !d.endsInError && !d.isError() && !d.endsInUsage && !d.chat.embedding {
+	if !d.endsInError && !d.isError() && !d.endsInUsage && !d.embedding {
 		d.unknown.addOutput(e.unknownOutput())
 	}
 }
@@ -189,15 +154,17 @@ func (d *decoder) applyUnknown() {
 // applyDone handles the event [DONE]. Gateways append it to the streams of other APIs too, where
 // it proves nothing.
 func (d *decoder) applyDone() {
-	d.done = d.done || d.api == UnknownAPI || d.api == Chat || d.api == Vercel
+	d.done = d.done || d.endsWithDone()
 }
+
+func (d *decoder) endsWithDone() bool { return d.api == nil || d.api.endsWithDone }
 
 // isError reports whether the current event means that the stream has failed. The rule for an
 // unknown stream is narrower, because its errors can concern a single item of the work.
 func (d *decoder) isError() bool {
 	e := &d.envelope
 	typed := string(e.eventType) == "error"
-	if d.api != UnknownAPI {
+	if d.api != nil {
 		return e.errorObject || e.errorText || typed || e.namedError
 	}
 	return e.errorObject || e.errorText && e.members == 1 || typed && e.hasCode && d.events == 0
@@ -207,23 +174,19 @@ func (d *decoder) isError() bool {
 // application's result that has other members, such as a JSON-RPC response, is not such an error.
 func (d *decoder) isErrorBody() bool {
 	e := &d.envelope
-	return e.errorObject && d.events == 0 && (e.errorParts == e.members || d.api != UnknownAPI && d.pieces == 0)
+	return e.errorObject && d.events == 0 && (e.errorParts == e.members || d.api != nil && d.pieces == 0)
 }
 
 func (d *decoder) resetEvent() {
 	d.envelope = envelope{eventType: d.envelope.eventType[:0]}
-	if d.active != nil {
-		d.active.reset()
-		return
-	}
-	for _, reader := range d.readers() {
+	for _, reader := range d.readers {
 		reader.reset()
 	}
 }
 
 // streamResult describes a stream. truncated reports that the stream stopped inside an event.
 func (d *decoder) streamResult(truncated bool) Result {
-	if d.api == UnknownAPI {
+	if d.api == nil {
 		d.failed = d.failed || d.endsInError
 		return d.result(!d.failed && !truncated, d.done || d.usage.isWhole())
 	}
@@ -233,14 +196,14 @@ func (d *decoder) streamResult(truncated bool) Result {
 }
 
 func (d *decoder) result(complete, final bool) Result {
-	endsWithDone := d.api == UnknownAPI || d.api == Chat || d.api == Vercel
+	endsWithDone := d.endsWithDone()
 	r := Result{
 		Known: d.known, Complete: complete, Failed: d.failed, Pending: d.background && !d.done && !d.failed,
 		Done: d.done && endsWithDone, Model: string(d.model),
 		api: d.api, id: d.id, final: final, tally: d.tally,
 	}
 	r.Answered = r.Done && !d.failed || complete && !d.awaitsTool && !endsWithDone
-	if d.api == UnknownAPI && !r.HasOutput() {
+	if d.api == nil && !r.HasOutput() {
 		r.tally.generated = d.unknown
 	}
 	return r

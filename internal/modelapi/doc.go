@@ -7,7 +7,7 @@
 //   - How many tokens did the response use? See [Result.Usage].
 //   - Is the response complete? See [Result].
 //
-// Each API has one file, such as openai.go or gemini.go. The code in these
+// Each [API] has one file, such as gemini.go, and one entry in the list in api.go. The code in these
 // files selects JSON values by path while the bytes pass, so no body or event is buffered.
 // docs/reference/models.md describes the rules for users.
 //

@@ -12,7 +12,7 @@ import (
 // A Format describes the body of a response. The zero value describes a body that is not read.
 type Format struct {
 	Framing    Framing
-	API        API  // set for Events, as soon as the header or an event shows it
+	API        *API // set for Events, as soon as the header or an event shows it
 	Compressed bool // the handler writes compressed bytes, which cannot be read
 	Undeclared bool // the body has Events, although the Content-Type does not say so
 }
@@ -27,21 +27,6 @@ const (
 	JSONLines                // a stream of JSON values
 	Events                   // server-sent events
 	RPC                      // frames of gRPC, gRPC-Web or Connect
-)
-
-// An API is a vocabulary of JSON events or bodies.
-type API uint8
-
-// A decoder tries the APIs in this order. Chat is last, because its reader also takes the usage
-// of unknown APIs.
-const (
-	UnknownAPI API = iota
-	Responses
-	Anthropic
-	Gemini
-	Vercel
-	Ollama
-	Chat
 )
 
 // AcceptsEvents reports whether events and IDs can be added to the body.
@@ -59,10 +44,19 @@ func formatOf(status int, h http.Header, outerEncoding []string) (f Format) {
 		encoding = encoding[n:]
 	}
 	f.Framing, f.Compressed = framingOf(h), slices.ContainsFunc(encoding, compresses)
-	if f.Framing == Events && status == http.StatusOK && headerValues(h, vercelHeader) != nil {
-		f.API = Vercel
+	if f.Framing == Events && status == http.StatusOK {
+		f.API = declaredAPI(h)
 	}
 	return f
+}
+
+func declaredAPI(h http.Header) *API {
+	for _, api := range apis {
+		if api.header != "" && headerValues(h, api.header) != nil {
+			return api
+		}
+	}
+	return nil
 }
 
 // compresses reports false for the encodings that handlers set to switch a compressor off.
@@ -125,17 +119,11 @@ type Failure struct {
 }
 
 // ErrorEvent returns a server-sent event that the clients of api report as an error.
-func ErrorEvent(api API, f Failure) []byte {
-	data := bytes.ReplaceAll(bytes.TrimSpace(f.Body), []byte("\n"), []byte("\ndata: "))
-	switch api {
-	case Vercel:
-		data = fmt.Appendf(nil, `{"type":"error","errorText":%s}`, quote(f.Reason+": "+f.Message))
-	case Gemini:
-		// Google's Go client expects the error without a field name, and other clients skip such a
-		// line. Google's JavaScript client skips an event that has a name.
-		data = fmt.Appendf(nil, `{"error":{"code":%d,"message":%s,"status":%s}}`, f.Status, quote(f.Message), quote(f.Reason))
-		return fmt.Appendf(nil, "%s\n\ndata: %[1]s\n\n", data)
+func ErrorEvent(api *API, f Failure) []byte {
+	if api != nil && api.errorEvent != nil {
+		return api.errorEvent(f)
 	}
+	data := bytes.ReplaceAll(bytes.TrimSpace(f.Body), []byte("\n"), []byte("\ndata: "))
 	return fmt.Appendf(nil, "event: error\ndata: %s\n\n", data)
 }
 

@@ -1,6 +1,20 @@
 package modelapi
 
-// This file reads Google's generateContent and streamGenerateContent APIs.
+import "fmt"
+
+// Gemini is Google's generateContent and streamGenerateContent.
+var Gemini = &API{
+	newReader:   func() eventReader { return new(geminiEvent) },
+	readRequest: (*requestReader).collectGemini,
+	errorEvent:  geminiError,
+}
+
+// geminiError sends the error twice. Google's Go client expects the error without a field name, and
+// other clients skip such a line. Google's JavaScript client skips an event that has a name.
+func geminiError(f Failure) []byte {
+	data := fmt.Sprintf(`{"error":{"code":%d,"message":%s,"status":%s}}`, f.Status, quote(f.Message), quote(f.Reason))
+	return fmt.Appendf(nil, "%s\n\ndata: %[1]s\n\n", data)
+}
 
 // collectGemini accepts both spellings of each name, as the JSON mapping of protobuf does.
 func (q *requestReader) collectGemini(v value) {
@@ -33,8 +47,14 @@ type geminiEvent struct {
 
 func (e *geminiEvent) reset() { *e = geminiEvent{candidates: e.candidates.emptied()} }
 
-func (e *geminiEvent) collect(v value) {
+func (e *geminiEvent) collect(v value, h *hints) {
 	switch string(v.Path) {
+	case ".modelVersion":
+		h.readModel(v)
+	case ".candidates.#.content.parts.#.functionCall":
+		h.awaitsTool = true
+	case ".candidates.#.content.parts.#.text":
+		h.awaitsTool = h.awaitsTool && !v.hasText()
 	case ".candidates.#.content.parts", ".candidates.#.content.role":
 		e.recognised = true
 	case ".candidates.#.index":

@@ -40,7 +40,7 @@ func (b *jsonBody) Visit(v *jsonscan.Value) {
 	}
 	d.applyEvent(b.isArray)
 	if b.isArray {
-		b.foreign = d.api != Gemini && (d.api != UnknownAPI || !d.known)
+		b.foreign = d.api != Gemini && (d.api != nil || !d.known)
 	} else {
 		b.foreign = !d.known && v.Kind != jsonscan.Object
 	}
@@ -50,7 +50,7 @@ func (b *jsonBody) end() Result {
 	d := &b.decoder
 	err := b.scanner.End()
 	switch {
-	case b.foreign, b.isArray && d.api == UnknownAPI:
+	case b.foreign, b.isArray && d.api == nil:
 		return Result{Complete: true}
 	case !d.known && d.isDocument:
 		return Result{Complete: true, Failed: d.failed, IsCount: d.isCount}

@@ -2,7 +2,11 @@ package modelapi
 
 import "github.com/reqlock/reqlock/internal/modelapi/jsonscan"
 
-// This file reads Ollama's /api/chat, /api/generate and /api/embed.
+// Ollama is Ollama's /api/chat, /api/generate and /api/embed.
+var Ollama = &API{
+	newReader:   func() eventReader { return new(ollamaEvent) },
+	readRequest: (*requestReader).collectOllama,
+}
 
 // collectOllama reads the members that Chat Completions does not share.
 func (q *requestReader) collectOllama(v value) {
@@ -28,8 +32,12 @@ type ollamaEvent struct {
 
 func (e *ollamaEvent) reset() { *e = ollamaEvent{} }
 
-func (e *ollamaEvent) collect(v value) {
+func (e *ollamaEvent) collect(v value, h *hints) {
 	switch string(v.Path) {
+	case ".message.tool_calls":
+		h.awaitsTool = true
+	case ".message.content":
+		h.awaitsTool = h.awaitsTool && !v.hasText()
 	case ".model":
 		e.hasModel = true
 	case ".done":

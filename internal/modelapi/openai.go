@@ -7,7 +7,18 @@ import (
 	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
 )
 
-// This file reads OpenAI's Chat Completions, Completions and Embeddings APIs.
+// Chat is OpenAI's Chat Completions, Completions and Embeddings.
+var Chat = &API{
+	newReader:    func() eventReader { return new(chatEvent) },
+	routes:       []string{"/completions", "/embeddings"},
+	readRequest:  (*requestReader).collectChat,
+	fetches:      fetchesCompletion,
+	endsWithDone: true,
+}
+
+func fetchesCompletion(r *http.Request, id string) bool {
+	return r.Method == http.MethodGet && id != "" && pathEndsWith(r, "/completions/"+id)
+}
 
 // chatRequest holds the members of a request that only these APIs need.
 type chatRequest struct {
@@ -77,7 +88,7 @@ type chatEvent struct {
 
 func (e *chatEvent) reset() { *e = chatEvent{id: e.id[:0], choices: e.choices.emptied()} }
 
-func (e *chatEvent) collect(v value) {
+func (e *chatEvent) collect(v value, _ *hints) {
 	switch string(v.Path) {
 	case ".object":
 		e.recognised = e.recognised || v.is("chat.completion.chunk") || v.is("chat.completion") || v.is("text_completion")
@@ -115,7 +126,7 @@ func (e *chatEvent) apply(env *envelope, p *progress) bool {
 	e.usage.placeCache()
 	p.report(&e.usage)
 	p.endsInUsage = e.usage.totalTokens() > 0
-	p.known = p.known || e.embedding
+	p.known, p.embedding = p.known || e.embedding, e.embedding
 	p.usageOnly = e.noChoices && e.hasUsage
 	if e.recognised {
 		p.addChoices(&e.choices)

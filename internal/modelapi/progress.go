@@ -3,7 +3,8 @@ package modelapi
 // progress is the state of a response after the events so far.
 type progress struct {
 	tally
-	api         API
+	hints
+	api         *API
 	id          string // see Result
 	background  bool   // the model continues without the client
 	known       bool
@@ -14,6 +15,7 @@ type progress struct {
 	finished    map[int64]bool // by the index of the choice
 	usageOnly   bool           // the last event was the chunk that include_usage adds
 	endsInUsage bool           // the last chunk reported tokens
+	embedding   bool           // the last event had embeddings
 }
 
 func (p *progress) report(u *usage) {

@@ -95,11 +95,11 @@ func (q *requestReader) Visit(scanned *jsonscan.Value) {
 		q.prompt.add(v.asJSON())
 	}
 	q.model.collect(scanned)
-	q.collectChat(v)
-	q.collectResponses(v)
-	q.collectAnthropic(v)
-	q.collectGemini(v)
-	q.collectOllama(v)
+	for _, api := range apis {
+		if api.readRequest != nil {
+			api.readRequest(q, v)
+		}
+	}
 }
 
 func (q *requestReader) readMaxOutput(v value) {

@@ -2,11 +2,31 @@ package modelapi
 
 import (
 	"bytes"
+	"net/http"
+	"path"
+	"strings"
 
 	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
 )
 
-// This file reads OpenAI's Responses API.
+// Responses is OpenAI's Responses API.
+var Responses = &API{
+	newReader:   func() eventReader { return new(responsesEvent) },
+	routes:      []string{"/responses"},
+	readRequest: (*requestReader).collectResponses,
+	fetches:     fetchesResponse,
+}
+
+func fetchesResponse(r *http.Request, id string) bool {
+	if r.Method != http.MethodGet {
+		return pathEndsWith(r, "/"+id+"/cancel")
+	}
+	dir, name := path.Split(r.URL.Path)
+	if strings.HasSuffix(dir, "/responses/") && strings.HasPrefix(name, "resp_") {
+		return true // A resumed stream does not start with its ID.
+	}
+	return id != "" && strings.Contains(r.URL.Path+"/", "/"+id+"/")
+}
 
 func (q *requestReader) collectResponses(v value) {
 	switch string(v.Path) {
@@ -36,8 +56,12 @@ type responsesEvent struct {
 
 func (e *responsesEvent) reset() { *e = responsesEvent{id: e.id[:0]} }
 
-func (e *responsesEvent) collect(v value) {
+func (e *responsesEvent) collect(v value, h *hints) {
 	switch string(v.Path) {
+	case ".response.model":
+		h.readModel(v)
+	case ".item.type":
+		h.awaitsTool = !v.is("message")
 	case ".object":
 		e.isResponse = v.is("response")
 	case ".sequence_number", ".output_index":

@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"io"
 	"net/http"
-	"path"
-	"strings"
 
 	"github.com/reqlock/reqlock/internal/modelapi/rpcstatus"
 )
@@ -34,7 +32,7 @@ type Result struct {
 	// Model is the model that the response names, or "".
 	Model string
 
-	api   API
+	api   *API
 	id    string // ID under which the provider stores the response
 	final bool   // no later usage is missing
 	tally tally
@@ -74,16 +72,7 @@ func (r Result) HasOutput() bool { return r.tally.pieces > 0 }
 // Stored reports whether req has only fetched or cancelled the response of an earlier call. The
 // usage then belongs to that call.
 func (r Result) Stored(req *http.Request) bool {
-	switch {
-	case req.Method != http.MethodGet:
-		return r.api == Responses && pathEndsWith(req, "/"+r.id+"/cancel")
-	case r.api == Responses: // A resumed stream does not start with its ID.
-		dir, name := path.Split(req.URL.Path)
-		return strings.HasSuffix(dir, "/responses/") && strings.HasPrefix(name, "resp_") ||
-			r.id != "" && strings.Contains(req.URL.Path+"/", "/"+r.id+"/")
-	default:
-		return r.api == Chat && r.id != "" && pathEndsWith(req, "/completions/"+r.id)
-	}
+	return r.api != nil && r.api.fetches != nil && r.api.fetches(req, r.id)
 }
 
 // ReadResponse reads a response that is in memory. It gives the same result as a [Tap].
@@ -107,13 +96,11 @@ func newBodyReader(f Format) bodyReader {
 	case f.Framing == RPC:
 		return new(rpcstatus.Reader)
 	case f.Framing == Events:
-		s := new(Stream)
-		if f.API != UnknownAPI {
-			s.decoder.setAPI(f.API)
-		}
-		return s
+		return &Stream{decoder: newDecoder(f.API)}
 	default:
-		return &jsonBody{decoder: decoder{isDocument: f.Framing != JSONLines}}
+		body := &jsonBody{decoder: newDecoder(nil)}
+		body.decoder.isDocument = f.Framing != JSONLines
+		return body
 	}
 }
 

@@ -35,7 +35,8 @@ func CountsTokens(r *http.Request) bool {
 
 // HasModelRoute reports whether the path of r belongs to a route that runs a model.
 func HasModelRoute(r *http.Request) bool {
-	return modelInPath(r) != "" || pathEndsWith(r, "/completions", "/responses", "/embeddings", "/embed", "/rerank",
+	hasRoute := func(api *API) bool { return pathEndsWith(r, api.routes...) }
+	return modelInPath(r) != "" || slices.ContainsFunc(apis, hasRoute) || pathEndsWith(r, "/embed", "/rerank",
 		"/audio/transcriptions", "/audio/translations", "/images/edits", "/images/variations", "/images/generations")
 }
 

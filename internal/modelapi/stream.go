@@ -9,8 +9,7 @@ import (
 
 const whitespace = " \t\r\n"
 
-// A Stream reads a response of server-sent events. The zero value is ready to use. A Stream
-// must not be copied after its first use.
+// A Stream reads a response of server-sent events. It must not be copied.
 type Stream struct {
 	parser    sse.Parser
 	scanner   jsonscan.Scanner
@@ -37,7 +36,7 @@ const maxUnidentified = 16
 // identify is like Write, but stops when more events will not change the API. It reports whether
 // it has stopped.
 func (s *Stream) identify(p []byte) bool {
-	for d := &s.decoder; d.api == UnknownAPI && d.events < maxUnidentified; p = p[s.next(p).Len:] {
+	for d := &s.decoder; d.api == nil && d.events < maxUnidentified; p = p[s.next(p).Len:] {
 		if len(p) == 0 {
 			return false
 		}
@@ -56,7 +55,7 @@ func (s *Stream) End() Result {
 	}
 	isObject := s.inObject()
 	valid := s.endEvent()
-	return d.streamResult(!valid && (isObject || d.api != UnknownAPI && !d.done))
+	return d.streamResult(!valid && (isObject || d.api != nil && !d.done))
 }
 
 // next consumes the first token of p.

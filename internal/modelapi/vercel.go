@@ -1,10 +1,22 @@
 package modelapi
 
-import "bytes"
+import (
+	"bytes"
+	"fmt"
+)
 
-// This file reads the UI message stream of Vercel's AI SDK.
+// Vercel is the UI message stream of Vercel's AI SDK.
+var Vercel = &API{
+	newReader:    func() eventReader { return new(vercelEvent) },
+	header:       "X-Vercel-Ai-Ui-Message-Stream",
+	endsWithDone: true,
+	errorEvent:   vercelError,
+}
 
-const vercelHeader = "X-Vercel-Ai-Ui-Message-Stream"
+func vercelError(f Failure) []byte {
+	data := fmt.Sprintf(`{"type":"error","errorText":%s}`, quote(f.Reason+": "+f.Message))
+	return fmt.Appendf(nil, "event: error\ndata: %s\n\n", data)
+}
 
 // A vercelEvent is a UI message chunk.
 type vercelEvent struct {
@@ -20,7 +32,7 @@ type vercelEvent struct {
 
 func (e *vercelEvent) reset() { *e = vercelEvent{streamsInput: e.streamsInput} }
 
-func (e *vercelEvent) collect(v value) {
+func (e *vercelEvent) collect(v value, _ *hints) {
 	switch string(v.Path) {
 	case ".id", ".toolCallId":
 		e.hasID = true

@@ -291,7 +291,7 @@ func (n *numbering) open() []byte {
 }
 
 // appendEvent appends e to b, with an ID if e has data.
-func (n *numbering) appendEvent(b []byte, e sse.Event, api modelapi.API) []byte {
+func (n *numbering) appendEvent(b []byte, e sse.Event, api *modelapi.API) []byte {
 	if e.IsEmptyLine() && (n.policy != idsOff || n.sentID) {
 		// After an ID, OpenAI's Python client treats the empty line after a comment as an event, and
 		// fails to parse the missing data.
@@ -316,7 +316,7 @@ func (n *numbering) appendEvent(b []byte, e sse.Event, api modelapi.API) []byte 
 }
 
 // decide sets the policy before the first event with data is appended to b.
-func (n *numbering) decide(b []byte, api modelapi.API) []byte {
+func (n *numbering) decide(b []byte, api *modelapi.API) []byte {
 	if api != modelapi.Gemini {
 		n.policy = idsOn
 		return b
