@@ -118,7 +118,7 @@ var bodyLengthUnknown = degrade.Problem{
 // Idempotency-Key runs alone, unless the process is short of memory.
 func (req *request) wholeBody(keyed bool) (body []byte, whole bool, err error) {
 	g, ctx := req.guard, req.r.Context()
-	if !keyed && req.bodyMayStream() {
+	if !keyed && bodyMayStream(req.r, req.body) {
 		if g.sharer != nil {
 			g.problems.Report(ctx, bodyLengthUnknown, nil)
 		}
@@ -146,12 +146,12 @@ func (req *request) wholeBody(keyed bool) (body []byte, whole bool, err error) {
 }
 
 // bodyMayStream reports whether the handler may want to respond while the body arrives.
-func (req *request) bodyMayStream() bool {
-	r := req.r
+// body is the replacement for r.Body.
+func bodyMayStream(r *http.Request, body io.ReadCloser) bool {
 	if r.ProtoMajor == 3 && (r.Method == http.MethodGet || r.Method == http.MethodHead || r.Method == http.MethodDelete) {
 		return false // quic-go reports an unknown length for a request without a body
 	}
-	return r.ContentLength < 0 && req.body == r.Body && !reqbody.Received(r)
+	return r.ContentLength < 0 && body == r.Body && !reqbody.Received(r)
 }
 
 // maxReadAhead is the size of the largest body that is read before a request waits.

@@ -84,7 +84,7 @@ func (req *request) identify(body []byte, plan Plan) (err error) {
 	name := work
 	req.work = work
 	if keyed {
-		name, req.work = req.keyedIdentity(plan.Key, work)
+		name, req.work = keyedIdentity(req.key, req.r, plan.Key, work)
 	}
 	if req.stream != nil && g.caller == nil {
 		// The user may be only in the context. The entry omits the user, because its values are stored.
@@ -98,9 +98,9 @@ func (req *request) identify(body []byte, plan Plan) (err error) {
 
 // keyedIdentity returns the record name and the work of a request with an
 // Idempotency-Key. Requests with different Idempotency-Keys are never equal.
-func (req *request) keyedIdentity(idempotencyKey, identity string) (name, work string) {
+func keyedIdentity(key string, r *http.Request, idempotencyKey, identity string) (name, work string) {
 	d := make(fingerprint.Digest, 0, 512)
-	name = d.With("keyed", req.key, req.r.Method, req.r.URL.EscapedPath(), idempotencyKey).Sum()
+	name = d.With("keyed", key, r.Method, r.URL.EscapedPath(), idempotencyKey).Sum()
 	return name, d.With("keyed", identity, idempotencyKey).Sum()
 }
 

@@ -45,16 +45,23 @@ func (req *request) detachLimit() (limit time.Duration) {
 }
 
 // detach replaces req.ctx if the handler may outlive its client. For a leader, the Sharer does it.
-func (req *request) detach() *detached {
+func (req *request) detach() {
 	limit := req.detachLimit()
 	// Under an outer lease, a detached handler would not be cancelled when that lease is lost.
 	if limit == 0 || req.run != nil || req.outer != nil {
-		return nil
+		return
 	}
 	d := &detached{parent: req.ctx, limit: limit}
 	d.Context, d.cancel = context.WithCancelCause(context.WithoutCancel(d.parent))
 	d.disarm = context.AfterFunc(d.parent, d.parentDone)
 	req.ctx, req.detached = d, d
+}
+
+// or returns d, or ctx if d is nil.
+func (d *detached) or(ctx context.Context) context.Context {
+	if d == nil {
+		return ctx
+	}
 	return d
 }
 

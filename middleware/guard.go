@@ -20,7 +20,6 @@ import (
 	"github.com/reqlock/reqlock/internal/request/reqbody"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/stores/optional"
-	"github.com/reqlock/reqlock/internal/stores/stops"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -111,7 +110,8 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 	if err := req.classify(); err != nil {
 		return req.respond(req.reject(err))
 	}
-	defer req.watchForStop().End()
+	req.stream.watch(r)
+	defer req.stream.unwatch()
 	if out, done := req.lookUp(); done {
 		return req.respond(out)
 	}
@@ -122,7 +122,7 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 		joining := base.Ptr(req) // a copy, so that only joinable requests escape to the heap
 		req.buffers = reqbody.Account{}
 		defer joining.buffers.Close()
-		return req.respond(joining.preferRecord(joining.join()))
+		return joining.respond(joining.preferRecord(joining.join()))
 	}
 	return req.respond(req.preferRecord(req.execute(r.Context(), w, req.lockOptions(), nil)))
 }
@@ -133,13 +133,14 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 // Each clean-up is deferred before its stage, because an observer can panic inside
 // the stage. A clean-up does nothing if its stage has taken nothing.
 //
-// The stages that start with "start" send a command in the background, so that the log, the claim
+// stream.open and startReserve send their commands in the background, so that the log, the claim
 // and the reservation share one round trip.
 func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.Options, run Run) (out outcome) {
 	req.ctx, req.w, req.run = ctx, w, run
 	defer req.endAfterPanic()
-	defer req.detach().end()
-	defer req.obeyStop()()
+	req.detach()
+	defer req.detached.end()
+	req.ctx = req.stream.cancelOnStop(req.ctx)
 
 	if err := req.admit(); err != nil {
 		return req.reject(err)
@@ -155,9 +156,9 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 		return req.reject(err)
 	}
 	req.shareTap()
-	defer req.awaitLog(&out)
-	if !req.likelyDuplicate() {
-		req.startLog()
+	defer req.stream.close(&out)
+	if !req.likelyDuplicate() || req.takesSlotFirst() {
+		req.stream.open(req.ctx, run, req.detached)
 	}
 	defer req.releaseSlot()
 	if err := req.takeSlot(); err != nil {
@@ -171,22 +172,21 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	if out, done := req.claimRecord(); done {
 		return out
 	}
-	defer req.endLog(&out) // runs after settle, which can write the last bytes
-	defer req.settle()
-	req.startLog()
+	defer req.endResponse(&out)
+	req.stream.open(req.ctx, run, req.detached) // for a likely duplicate that has found no record
 	if err := req.reserve(); err != nil {
 		return req.reject(err)
 	}
-	if err := req.awaitOpen(); err != nil {
+	if err := req.stream.awaitOpen(req.ctx); err != nil {
 		return req.reject(err)
 	}
-	if err := req.checkStop(); err != nil {
+	if err := req.stream.checkStop(req.ctx, req.claim != nil); err != nil {
 		return req.reject(err)
 	}
 	if err := req.confirmSlot(); err != nil {
 		return req.reject(err)
 	}
-	req.useLog(ctx)
+	req.w = req.stream.attach(req.detached.or(ctx), req.w)
 	req.closeAtFinalEvent()
 	defer req.releaseSlot() // the next request need not wait for the stores
 	return req.runHandler()
@@ -208,11 +208,10 @@ type request struct {
 
 	// classify
 	key      string
-	outer    *scope         // scope of an outer guard that holds the same key, or nil
-	work     string         // value that equal requests share; "" if the request equals no other
-	entry    *entry         // nil if the response is not recorded
-	stream   *resumable     // nil if the response is not resumable
-	message  *stops.Message // nil if no Stop can name the request
+	outer    *scope     // scope of an outer guard that holds the same key, or nil
+	work     string     // value that equal requests share; "" if the request equals no other
+	entry    *entry     // nil if the response is not recorded
+	stream   *resumable // nil if the response is not resumable
 	joinable bool
 
 	// execute; later stages wrap ctx and w for the handler
@@ -278,7 +277,7 @@ func (req *request) featureContext() *guard.Context {
 // likelyDuplicate reports whether the claim will probably find a record. Such a request must not
 // take quota or replace the latest log before its claim, even briefly.
 func (req *request) likelyDuplicate() bool {
-	return req.entry != nil && (req.waited || req.inProgress())
+	return req.entry != nil && (req.waited || req.entry.inProgress())
 }
 
 func (req *request) elapsed() time.Duration { return time.Since(req.arrived) }
@@ -293,7 +292,7 @@ func (req *request) runHandler() outcome {
 	if req.claim != nil {
 		w = req.claim.Writer(w)
 	}
-	if req.logged() { // before the Recorder and the Sharer, so that all clients get the same IDs
+	if req.stream.logging() { // before the Recorder and the Sharer, so that all clients get the same IDs
 		w = req.stream.log.Writer(w)
 	}
 	if req.spending != nil {
@@ -325,6 +324,12 @@ func (req *request) runHandler() outcome {
 	return outcome{ran: true, partial: sent.Written(), denial: base.Ptr(newDenial(reason, 0, req.cause)), encoding: encoding}
 }
 
+// endResponse settles the quota, which can write the last bytes, and then finishes the log.
+func (req *request) endResponse(out *outcome) {
+	defer req.stream.finish(req.ctx, req.cause, out) // even if settle panics
+	req.settle()
+}
+
 // reportRejectionInStream adds an error event to a stream that has ended early, after a quota
 // rejected one of the handler's model calls. ctx and w belong to the handler.
 func (req *request) reportRejectionInStream(ctx context.Context, w http.ResponseWriter) {
@@ -352,18 +357,18 @@ func (req *request) announce() {
 	switch {
 	case req.outer != nil || !req.guard.mayJoin(req.r.Context()):
 	case req.waited:
-		req.setRole(roleQueued)
+		req.guard.setRole(req.client, roleQueued)
 	default:
-		req.setRole(roleLeader)
+		req.guard.setRole(req.client, roleLeader)
 	}
 	if lease, ok := req.lease.(*fallbackLease); ok {
 		req.guard.fallback.countRun(req.ctx, req.r, lease)
 	}
 }
 
-func (req *request) setRole(role string) {
-	if !req.guard.noRole {
-		req.client.Header().Set(RoleHeader, role)
+func (g *Guard) setRole(w http.ResponseWriter, role string) {
+	if !g.noRole {
+		w.Header().Set(RoleHeader, role)
 	}
 }
 
@@ -399,7 +404,7 @@ func (req *request) shareTap() {
 // preventCompression removes Accept-Encoding from the handler's request if a feature reads the
 // response. Outer middleware keeps the header and can still compress.
 func (req *request) preventCompression(r *http.Request) {
-	hasReaders := req.claim != nil || req.logged() || req.spending != nil && modelapi.TapFrom(req.ctx).InUse()
+	hasReaders := req.claim != nil || req.stream.logging() || req.spending != nil && modelapi.TapFrom(req.ctx).InUse()
 	if hasReaders && r.Header["Accept-Encoding"] != nil {
 		r.Header = maps.Clone(r.Header)
 		r.Header.Del("Accept-Encoding")

@@ -135,8 +135,8 @@ func (req *request) join() outcome {
 	deadline := start.Add(o.Wait)
 	call := Call{Key: req.key, Work: req.work, TTL: o.WithDefaults().TTL, Until: deadline}
 	call.Joined = func() {
-		req.setRole(roleJoined)
-		req.message.End() // A Stop reaches a follower through its leader.
+		g.setRole(req.client, roleJoined)
+		req.stream.unwatch() // A Stop reaches a follower through its leader.
 	}
 	if o.Wait == 0 {
 		call.Until = deadline.Add(maxTry)
@@ -148,7 +148,7 @@ func (req *request) join() outcome {
 		if attempt.Except = run.Except(); len(attempt.Except) > 0 { // WithWait applies behind an equal request
 			attempt.Wait = max(attempt.Wait, o.WaitUntil(start.Add(g.acquire.Wait)).Wait)
 		}
-		if closable, ok := run.(optional.ClosableRun); ok && req.stream != nil && !req.keyed() {
+		if closable, ok := run.(optional.ClosableRun); ok && req.stream != nil && !req.entry.keyed() {
 			closable.CloseWhenRemote()
 		}
 		out = req.execute(r.Context(), w, attempt, run)
@@ -189,13 +189,10 @@ func (req *request) join() outcome {
 // closeAtFinalEvent keeps requests from joining an answer whose end a client may have read,
 // because that client's next request is a new message. With an Idempotency-Key, it is a retry.
 func (req *request) closeAtFinalEvent() {
-	if run, ok := req.run.(optional.ClosableRun); ok && !req.keyed() {
+	if run, ok := req.run.(optional.ClosableRun); ok && !req.entry.keyed() {
 		req.w = modelapi.TapFrom(req.ctx).OnFinal(req.w, run.Close)
 	}
 }
-
-// keyed reports whether req.work contains an Idempotency-Key.
-func (req *request) keyed() bool { return req.entry != nil && req.entry.Keyed }
 
 // leadError converts the leader's outcome to the error that the Sharer passes to followers.
 func (req *request) leadError(ctx context.Context, out outcome) error {

@@ -12,6 +12,7 @@ import (
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/internal/stores/operation"
+	"github.com/reqlock/reqlock/internal/stores/pending"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -24,9 +25,9 @@ func (req *request) lockOptions() lock.Options {
 		}
 	}
 	switch {
-	case req.inProgress() && !req.joinable:
+	case req.entry.inProgress() && !req.joinable:
 		return queueBehind(o, 0) // the earlier attempt probably holds the key; see queuesForClaim
-	case !req.inProgress() && g.grace > 0: // a retry that will not run must not interrupt
+	case !req.entry.inProgress() && g.grace > 0: // a retry that will not run must not interrupt
 		o.Wait, o.Interrupt = g.grace, true
 	}
 	return o
@@ -84,8 +85,8 @@ func (req *request) acquire(o lock.Options) (err error) {
 // waitForKey acquires the key. It first tries without waiting if a waiting request
 // needs extra steps: a quota check, reading the body ahead, or another role header.
 func (req *request) waitForKey(ctx context.Context, o lock.Options) (lock.Lease, error) {
-	req.beginWait()
-	defer req.endWait()
+	beginWait(req.details)
+	defer endWait(req.details)
 	g := req.guard
 	if o.Wait == 0 || req.spending == nil && !req.needsReadAhead() && (g.sharer == nil || g.noRole) {
 		return req.callLocker(ctx, o, 0)
@@ -115,7 +116,7 @@ const maxClaimLag = 500 * time.Millisecond
 // isRetry reports whether an equal request has a record. With an Idempotency-Key, isRetry looks
 // again after lag.
 func (req *request) isRetry(ctx context.Context, lag time.Duration) bool {
-	return req.hasRecord() || req.entry != nil && req.entry.Keyed && base.Sleep(ctx, lag) && req.hasRecord()
+	return req.hasRecord() || req.entry.keyed() && base.Sleep(ctx, lag) && req.hasRecord()
 }
 
 // readAhead reads a small body before the request waits; see needsReadAhead.
@@ -226,10 +227,11 @@ func (req *request) release(out *outcome) {
 	ctx, hold := context.WithoutCancel(req.r.Context()), req.elapsed()-req.acquired
 	req.guard.holds.end(req.key, hold)
 	var err error
-	if out.denial != nil && out.denial.Reason == Unavailable && req.scope.pendingRecord.Load() == nil {
+	stored := req.scope.pendingRecord.Load()
+	if out.denial != nil && out.denial.Reason == Unavailable && stored == nil {
 		err = releaseInOutage(ctx, req.lease)
 	} else {
-		err = req.releaseAfterStore(ctx)
+		err = releaseAfterStore(ctx, req.lease, stored)
 	}
 	req.noteResult(out)
 	req.observe(ctx, lock.Released{Key: req.key, Fence: req.lease.Fence(), Hold: hold, Err: err})
@@ -252,12 +254,11 @@ func releaseInOutage(ctx context.Context, lease lock.Lease) error {
 
 // releaseAfterStore releases the lease. If the record is still being written in the background,
 // the release follows that write.
-func (req *request) releaseAfterStore(ctx context.Context) error {
-	stored := req.scope.pendingRecord.Load()
-	if paired, ok := req.lease.(*pairedLease); ok && stored != nil {
+func releaseAfterStore(ctx context.Context, lease lock.Lease, stored *pending.Signal) error {
+	if paired, ok := lease.(*pairedLease); ok && stored != nil {
 		paired.releaseSecondary(ctx) // the fallback must serve the key during the outage
 	}
-	later, err := operation.ReleaseAfter(ctx, req.lease, stored)
+	later, err := operation.ReleaseAfter(ctx, lease, stored)
 	if later {
 		return errReleasePending
 	}

@@ -76,8 +76,8 @@ func (req *request) recordedByOuter() bool {
 }
 
 // reportToOuter records in the next outer guard whether the application's handler has run.
-func (req *request) reportToOuter(out outcome) {
-	switch s, ok := req.r.Context().Value(scopeKey{}).(*scope); {
+func reportToOuter(ctx context.Context, out outcome) {
+	switch s, ok := ctx.Value(scopeKey{}).(*scope); {
 	case !ok:
 	case out.ran && !out.bypassed:
 		s.innerRan.Store(true)

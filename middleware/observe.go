@@ -56,9 +56,9 @@ func (req *request) observe(ctx context.Context, e lock.Event) {
 }
 
 // beginWait counts the request as waiting until endWait. A request can wait several
-// times before its next event, which then reports the whole period.
-func (req *request) beginWait() {
-	if d := req.details; d != nil {
+// times before its next event, which then reports the whole period. d may be nil.
+func beginWait(d *telemetry.Details) {
+	if d != nil {
 		d.Route.Waiting.Add(1)
 		if d.WaitStart.IsZero() {
 			d.WaitStart = time.Now()
@@ -66,8 +66,8 @@ func (req *request) beginWait() {
 	}
 }
 
-func (req *request) endWait() {
-	if d := req.details; d != nil {
+func endWait(d *telemetry.Details) {
+	if d != nil {
 		d.Route.Waiting.Add(-1)
 		d.Wait = time.Since(d.WaitStart)
 	}

@@ -70,7 +70,7 @@ type Recorder interface {
 // handlerContext returns req.ctx with the operation ID and the values that the Recorder adds.
 func (req *request) handlerContext() context.Context {
 	ctx := req.ctx
-	if e := req.entry; e != nil && e.Keyed {
+	if e := req.entry; e.keyed() {
 		ctx = operation.NewContext(ctx, records.ID{Key: e.Key, Name: e.Name})
 	}
 	rec, ok := req.guard.recorder.(optional.ContextRecorder[Claim])
@@ -129,9 +129,15 @@ var (
 type entry struct {
 	Entry
 	detach     time.Duration // Plan.Detach
-	inProgress bool          // whether an earlier attempt with this Idempotency-Key has a claim
+	claimed    bool          // whether an earlier attempt with this Idempotency-Key has a claim
 	claimFence uint64        // fence of that claim, or 0 if the Recorder does not report it
 }
+
+// keyed reports whether the request has an Idempotency-Key. e may be nil.
+func (e *entry) keyed() bool { return e != nil && e.Keyed }
+
+// inProgress reports whether an earlier attempt has claimed the record. e may be nil.
+func (e *entry) inProgress() bool { return e != nil && e.claimed }
 
 // lookUp answers the request from its record, without the lock. If done is false,
 // the request continues.
@@ -147,7 +153,7 @@ func (req *request) lookUp() (out outcome, done bool) {
 	case err == nil, errors.Is(err, ErrBrokenOff):
 		return req.replayed(err), true
 	case errors.Is(err, ErrInProgress):
-		req.entry.inProgress = req.entry.Keyed
+		req.entry.claimed = req.entry.Keyed
 		if claimed, ok := base.As[*stores.ClaimedError](err); ok {
 			req.entry.claimFence = claimed.Fence
 		}
@@ -171,15 +177,13 @@ func (req *request) replayed(err error) outcome {
 	return outcome{partial: err != nil}
 }
 
-func (req *request) inProgress() bool { return req.entry != nil && req.entry.inProgress }
-
 // hasRecord reports whether an equal request has claimed or written the record by now.
 func (req *request) hasRecord() bool {
-	if req.entry == nil || req.inProgress() {
-		return req.inProgress()
+	if req.entry == nil || req.entry.inProgress() {
+		return req.entry.inProgress()
 	}
 	err := req.findRecord()
-	req.entry.inProgress = req.entry.Keyed && errors.Is(err, ErrInProgress)
+	req.entry.claimed = req.entry.Keyed && errors.Is(err, ErrInProgress)
 	return !errors.Is(err, ErrNoRecord)
 }
 
@@ -260,7 +264,7 @@ func (req *request) store(out *outcome) {
 // key. That is the case if the earlier attempt no longer holds the key, for example after a crash.
 // Other requests could otherwise keep the key busy, and the retry would never run.
 func (req *request) queuesForClaim(ctx context.Context) bool {
-	if !req.inProgress() || req.joinable || req.entry.claimFence == 0 || req.guard.acquire.Wait == 0 {
+	if !req.entry.inProgress() || req.joinable || req.entry.claimFence == 0 || req.guard.acquire.Wait == 0 {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), maxTry)
@@ -269,8 +273,8 @@ func (req *request) queuesForClaim(ctx context.Context) bool {
 	case err == nil && holder.Token == "": // the key is between two holders
 		return true
 	case err == nil && holder.Fence != 0:
-		req.entry.inProgress = holder.Fence <= req.entry.claimFence
-		return !req.entry.inProgress
+		req.entry.claimed = holder.Fence <= req.entry.claimFence
+		return !req.entry.claimed
 	}
 	// The holder is unknown. A fence is normally the time of the grant, and no lease expires
 	// within its first TTL. After that, the retry waits although the attempt can still be running.

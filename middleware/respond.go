@@ -19,8 +19,9 @@ const statusClientClosedRequest = 499
 // respond finishes the response after the key has been released, and reports whether
 // the handler ran.
 func (req *request) respond(out outcome) (ran bool) {
-	req.reportToOuter(out)
-	switch ctx := req.r.Context(); {
+	ctx := req.r.Context()
+	reportToOuter(ctx, out)
+	switch {
 	case out.denial != nil && !out.ran && clientLeft(ctx):
 		req.observe(ctx, lock.Abandoned{Key: req.key, Wait: req.elapsed()})
 		// If outer middleware cancelled the context, an implicit 200 would report success.
@@ -37,7 +38,7 @@ func (req *request) respond(out outcome) (ran bool) {
 func (req *request) writeDenial(out outcome) {
 	g, ctx, d := req.guard, req.r.Context(), *out.denial
 	switch {
-	case d.Reason == Busy && req.inProgress():
+	case d.Reason == Busy && req.entry.inProgress():
 		d = newDenial(InProgress, d.RetryAfter, d.Err)
 	case d.Reason == Reused && g.fingerprint == nil:
 		d.Err = errors.New("compared headers: " + strings.Join(g.rules(true).Headers(req.r.Header), ", "))

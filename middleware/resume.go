@@ -1,20 +1,14 @@
 package middleware
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"net/http"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
-	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/modelapi"
-	"github.com/reqlock/reqlock/internal/response/detach"
-	"github.com/reqlock/reqlock/internal/response/respwriter"
-	"github.com/reqlock/reqlock/internal/stores/optional"
-	"github.com/reqlock/reqlock/internal/stores/stops"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -102,25 +96,6 @@ func (g *Guard) Resume(w http.ResponseWriter, r *http.Request) {
 	req.respond(req.resume())
 }
 
-// resumable is the state of a request whose stream can be resumed.
-type resumable struct {
-	Stream
-
-	opening  chan struct{} // closed when Open has returned; nil before startLog
-	panicked any           // the panic of an Open that ran on another goroutine
-	log      StreamLog     // nil if Open has failed with openErr
-	openErr  error
-	writer   *detach.Writer // nil unless the handler writes to the log
-	ended    bool           // whether the guard has called End
-}
-
-// identifyStream sets req.stream.
-func (req *request) identifyStream() error {
-	caller, err := req.derive("caller", req.guard.streamCaller)
-	req.stream = &resumable{Stream: Stream{Key: req.key, Caller: caller, TTL: req.guard.acquire.WithDefaults().TTL}}
-	return err
-}
-
 // resume answers the request from a log.
 func (req *request) resume() outcome {
 	g, ctx := req.guard, req.r.Context()
@@ -148,138 +123,4 @@ func (req *request) resume() outcome {
 		return req.reject(err)
 	}
 	return outcome{}
-}
-
-var notLogged = degrade.Problem{
-	Feature: degrade.Resume, Cause: "store_unavailable",
-	Message: "the log of a stream could not be opened, so clients cannot resume it: check the store, and close it only after the server",
-}
-
-// startLog makes the request visible to the stream route and to its Stop. Only the first call has
-// an effect.
-func (req *request) startLog() {
-	s := req.stream
-	if s == nil || s.opening != nil {
-		return
-	}
-	req.message.Hold(s.TTL)
-	ctx, client, resumer := req.ctx, req.client, req.guard.resumer
-	run, shared := req.run.(optional.ResumableRun)
-	s.Request = req.r
-	s.Unblock = func() {
-		respwriter.FailWrites(client)
-		if shared {
-			run.StopPacing()
-		}
-	}
-	s.opening = make(chan struct{})
-	detached := req.detached
-	open := func() {
-		switch s.log, s.openErr = resumer.Open(ctx, s.Stream); {
-		case s.openErr != nil:
-			s.log = nil
-		case shared:
-			run.ExtendDetach(s.log.LastRead)
-		case detached != nil:
-			detached.extend(s.log.LastRead)
-		}
-	}
-	if stops.Of(resumer) == nil { // an application's own Resumer
-		defer close(s.opening)
-		open()
-		return
-	}
-	go func() {
-		defer close(s.opening)
-		defer func() { s.panicked = recover() }() // A type that embeds the Log can override Open.
-		open()
-	}()
-}
-
-// awaitOpen waits for startLog. An outage does not reject the request.
-func (req *request) awaitOpen() error {
-	s := req.stream
-	if s == nil {
-		return nil
-	}
-	switch <-s.opening; {
-	case s.panicked != nil:
-		panic(s.panicked)
-	case req.ctx.Err() != nil:
-		return denyCancelled(req.ctx)
-	case s.log == nil:
-		req.guard.problems.Report(req.ctx, notLogged, s.openErr)
-	}
-	return nil
-}
-
-// useLog hides a failed connection from a handler that has a log. ctx is the argument of execute.
-func (req *request) useLog(ctx context.Context) {
-	s := req.stream
-	if s == nil || s.log == nil {
-		return
-	}
-	if req.detached != nil {
-		ctx = req.detached
-	}
-	modelapi.TapFrom(req.ctx).DisableProxyBuffering()
-	// A leader needs this writer too, because a private response bypasses the Sharer.
-	s.writer, req.w = detach.NewWriter(ctx, req.w)
-}
-
-// logged reports whether the handler writes to a log.
-func (req *request) logged() bool { return req.stream != nil && req.stream.writer != nil }
-
-var logLimit = degrade.Problem{Feature: degrade.Resume, Cause: "limit", Message: "a limit of the log is too low"}
-
-// endLog ends the log with the handler's result. If possible, awaitLog waits for the store.
-func (req *request) endLog(out *outcome) {
-	req.message.End()
-	if !req.logged() {
-		return
-	}
-	var cause error
-	switch stopped := context.Cause(req.ctx); {
-	case out.denial != nil && errors.Is(req.cause, ErrFailed): // a quota has rejected the handler's model call
-		cause = &DeniedError{*out.denial}
-	case req.cause == nil, errors.Is(req.cause, ErrNotShared), errors.Is(req.cause, ErrFailed):
-	case errors.Is(req.cause, ErrRunFailed) && reasonFor(stopped) == "" && !errors.Is(stopped, detach.ErrExpired):
-		cause = deny(Failed, "the request that produced the stream failed", req.cause)
-	default: // includes a cancelled handler that aborts with a panic, as httputil.ReverseProxy does
-		cause = deny(cmp.Or(reasonFor(stopped), Interrupted), "", req.cause)
-	}
-	if log, ok := req.stream.log.(optional.LogFinisher); ok {
-		log.Finish(cause)
-	} else {
-		req.closeLog(cause)
-	}
-	out.partial = out.partial || req.stream.writer.Unsent()
-}
-
-// awaitLog undoes startLog. If the handler has not run, clients of the stream route get the denial.
-func (req *request) awaitLog(out *outcome) {
-	s := req.stream
-	if s == nil || s.opening == nil {
-		return
-	}
-	defer req.message.Wait()
-	req.message.End()
-	if <-s.opening; s.log == nil || s.ended {
-		return
-	}
-	var cause error
-	if out.denial != nil && !out.ran {
-		cause = &DeniedError{*out.denial}
-	}
-	if !req.logged() {
-		s.log.Writer(closedWriter{})
-	}
-	req.closeLog(cause)
-}
-
-func (req *request) closeLog(cause error) {
-	req.stream.ended = true
-	if err := req.stream.log.End(cause); err != nil {
-		req.guard.problems.Report(req.ctx, logLimit, err)
-	}
 }

@@ -62,6 +62,9 @@ type slotNeed struct {
 	request slotpool.Request
 	ticket  *slotpool.Ticket // nil until granted
 	idle    *time.Timer      // releases the ticket after maxIdleSlot
+
+	lookedUp  bool // whether takesSlotFirst has read the record
+	claimable bool // result of that read
 }
 
 // planSlot sets req.slot if the request needs a slot.
@@ -93,11 +96,10 @@ func (req *request) takeSlot() error {
 		return nil
 	}
 	req.ctx, need.request.Lost = context.WithCancelCause(req.ctx) // the end of the lease also cancels it
-	if !req.claimWillSucceed() {
+	if !req.takesSlotFirst() {
 		return nil
 	}
-	req.startLog()
-	if req.spending != nil && !req.inProgress() {
+	if req.spending != nil && !req.entry.inProgress() {
 		if err := req.spending.Look(req.ctx); base.Is[*DeniedError](err) {
 			return err
 		} else if errors.Is(err, lock.ErrUnavailable) {
@@ -119,14 +121,23 @@ func (req *request) confirmSlot() error {
 	return req.waitForSlot()
 }
 
-// claimWillSucceed reports whether the record store responds, and no equal request has finished
-// since lookUp.
-func (req *request) claimWillSucceed() bool {
+// takesSlotFirst reports whether the request waits for a slot before its claim. It does so if the
+// record store responds, and no equal request has finished since lookUp. Only the first call
+// reads the record.
+func (req *request) takesSlotFirst() bool {
+	need := req.slot
+	if need == nil {
+		return false
+	}
 	if req.entry == nil || req.guard.locks == lock.Open || req.holder().fallback() != nil {
 		return true // claimRecord does not read the record either
 	}
-	err := req.findRecord()
-	return errors.Is(err, ErrNoRecord) || errors.Is(err, ErrInProgress)
+	if !need.lookedUp {
+		err := req.findRecord()
+		need.lookedUp = true
+		need.claimable = errors.Is(err, ErrNoRecord) || errors.Is(err, ErrInProgress)
+	}
+	return need.claimable
 }
 
 // waitForSlot sets the ticket, or returns the denial.

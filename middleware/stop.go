@@ -56,10 +56,6 @@ var (
 		Feature: degrade.Guard, Cause: "stop_without_replay",
 		Message: "a Stop with ?message= also ends equal messages with other names, because they share one handler: use preset.Chat, or WithReplay",
 	}
-	stopUnchecked = degrade.Problem{
-		Feature: degrade.Resume, Cause: "stop_unchecked",
-		Message: "a message started while its store was unavailable, so an earlier Stop takes effect only when the store returns: check the store",
-	}
 )
 
 func (req *request) stop() (stopped bool, err error) {
@@ -126,65 +122,12 @@ func (g *Guard) awaitRelease(ctx context.Context, key string) {
 	}
 }
 
-// stopped reports whether the request has found a Stop that names it.
-func (req *request) stopped() bool { return req.message != nil && req.message.Stopped.Err() != nil }
-
-// watchForStop sets and returns req.message, which checks for its Stop while the guard looks up the record.
-func (req *request) watchForStop() *stops.Message {
-	if req.stream == nil {
-		return nil
-	}
-	registry := stops.Of(req.guard.resumer)
-	name, _ := idemkey.Parse(req.r.Header["Idempotency-Key"]) // Only a Recorder rejects an invalid header.
-	if registry != nil && name != "" {
-		req.message = registry.NewMessage(stops.NewID(req.key, req.stream.Caller, name))
-	}
-	return req.message
-}
-
 // checkEarlyStop rejects a message whose Stop came first, before it can interrupt another one.
 // Without a look-up and without WithInterrupt, that is not worth a round trip.
 func (req *request) checkEarlyStop() error {
-	if m := req.message; m != nil && !req.inProgress() && (req.entry != nil || req.guard.grace > 0) {
-		if _ = m.Checked(req.r.Context()); req.stopped() { // checkStop handles an outage.
-			return lock.ErrInterrupted
-		}
-	}
-	return nil
-}
-
-// obeyStop makes the message's Stop cancel req.ctx, until the caller calls end.
-func (req *request) obeyStop() (end func()) {
-	if req.message == nil {
-		return func() {}
-	}
-	ctx, cancel := context.WithCancelCause(req.ctx)
-	req.ctx = ctx
-	disarm := context.AfterFunc(req.message.Stopped, func() { cancel(lock.ErrInterrupted) })
-	return func() {
-		disarm()
-		cancel(nil)
-	}
-}
-
-// checkStop rejects a message whose Stop was stored before startLog. Any later Stop finds the
-// message as the holder.
-func (req *request) checkStop() error {
-	m := req.message
-	if m == nil {
-		return nil
-	}
-	err := m.Checked(req.ctx)
-	if err != nil && req.claim != nil { // The store has accepted the claim, so the outage can be short.
-		_, err = outage.Retry(req.ctx, req.outageWait, outage.ReadLog, func() (any, error) { return nil, m.Check(req.ctx) })
-	}
-	switch {
-	case req.stopped():
+	worthChecking := !req.entry.inProgress() && (req.entry != nil || req.guard.grace > 0)
+	if worthChecking && req.stream.stoppedEarly(req.r.Context()) {
 		return lock.ErrInterrupted
-	case req.ctx.Err() != nil:
-		return denyCancelled(req.ctx)
-	case err != nil:
-		req.guard.problems.Report(req.ctx, stopUnchecked, err)
 	}
 	return nil
 }
@@ -192,7 +135,7 @@ func (req *request) checkStop() error {
 // preferRecord replaces the rejection of a stopped message if an earlier attempt has finished in
 // the meantime. A Stop does not affect a message that has ended.
 func (req *request) preferRecord(out outcome) outcome {
-	if out.denial != nil && !out.ran && !out.partial && req.stopped() {
+	if out.denial != nil && !out.ran && !out.partial && req.stream.stopped() {
 		if recorded, done := req.lookUp(); done && (recorded.denial == nil || recorded.denial.Reason != Unavailable) {
 			return recorded
 		}
