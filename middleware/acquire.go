@@ -11,8 +11,6 @@ import (
 	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/stores"
-	"github.com/reqlock/reqlock/internal/stores/operation"
-	"github.com/reqlock/reqlock/internal/stores/pending"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -153,21 +151,6 @@ func (req *request) callLocker(ctx context.Context, o lock.Options, nextWait tim
 	return lease, nil
 }
 
-// supervise starts the limits of a request that has finished waiting: WithMaxHold, and the watch
-// for a stalled client.
-func (req *request) supervise() {
-	if req.guard.maxHold > 0 {
-		req.limit = req.guard.limitHold(req.ctx, req.holder().lease)
-		if req.ctx = req.limit.ctx; req.outer == nil {
-			req.scope.lease = req.limit
-		}
-	}
-	req.watchStalls()
-	if req.run != nil {
-		req.unwatchRun = context.AfterFunc(req.ctx, req.run.Stopped)
-	}
-}
-
 // WithOutageWait lets a request wait for a store that is briefly unavailable, as during a
 // fork or a failover. If the Locker or the store of a feature fails before the handler runs,
 // the request tries again for up to d in total. After that, it is rejected as [Unavailable] or
@@ -205,107 +188,5 @@ func (req *request) acquirePrimary(ctx context.Context, o lock.Options, nextWait
 		}
 		// The outage wait does not count time in the queue, so WithWait must not start again.
 		o.Wait = max(o.Wait-waited, min(o.Wait, outage.Aftermath))
-	}
-}
-
-// release undoes acquire.
-func (req *request) release(out *outcome) {
-	req.stalls.stop()
-	if req.limit != nil {
-		req.limit.awaitReport()
-		defer req.limit.end() // after Release, so that the cause is ErrReleased
-	}
-	if req.unwatchRun != nil {
-		req.unwatchRun() // before Release, which cancels the context
-	}
-	if req.lease == nil {
-		return
-	}
-	if req.run != nil && req.ctx.Err() != nil {
-		req.run.Stopped() // before Release, for which Guard.Stop waits
-	}
-	ctx, hold := context.WithoutCancel(req.r.Context()), req.elapsed()-req.acquired
-	req.guard.holds.end(req.key, hold)
-	var err error
-	stored := req.scope.pendingRecord.Load()
-	if out.denial != nil && out.denial.Reason == Unavailable && stored == nil {
-		err = releaseInOutage(ctx, req.lease)
-	} else {
-		err = releaseAfterStore(ctx, req.lease, stored)
-	}
-	req.noteResult(out)
-	req.observe(ctx, lock.Released{Key: req.key, Fence: req.lease.Fence(), Hold: hold, Err: err})
-}
-
-var errReleasePending = fmt.Errorf("middleware: %w: the key will be released in the background", lock.ErrUnavailable)
-
-// releaseInOutage waits only briefly for the release, because a request that has met an outage
-// has already waited for one timeout.
-func releaseInOutage(ctx context.Context, lease lock.Lease) error {
-	released := make(chan error, 1)
-	go func() { released <- lease.Release(ctx) }()
-	select {
-	case err := <-released:
-		return err
-	case <-time.After(100 * time.Millisecond):
-		return errReleasePending
-	}
-}
-
-// releaseAfterStore releases the lease. If the record is still being written in the background,
-// the release follows that write.
-func releaseAfterStore(ctx context.Context, lease lock.Lease, stored *pending.Signal) error {
-	if paired, ok := lease.(*pairedLease); ok && stored != nil {
-		paired.releaseSecondary(ctx) // the fallback must serve the key during the outage
-	}
-	later, err := operation.ReleaseAfter(ctx, lease, stored)
-	if later {
-		return errReleasePending
-	}
-	return err
-}
-
-// A limitedLease is a lease whose context also ends after WithMaxHold.
-type limitedLease struct {
-	lock.Lease
-	ctx      context.Context
-	cancel   context.CancelFunc
-	report   func()        // sends Overran if it is due; runs exactly once
-	disarm   func() bool   // prevents ctx from calling report
-	reported chan struct{} // closed when report has returned
-	panicked any           // panic of the observer inside report
-}
-
-func (g *Guard) limitHold(parent context.Context, lease lock.Lease) *limitedLease {
-	ctx, cancel := context.WithTimeoutCause(parent, g.maxHold, lock.ErrMaxHold)
-	l := &limitedLease{Lease: lease, cancel: cancel, reported: make(chan struct{})}
-	l.ctx = lock.NewContext(ctx, l)
-	l.report = func() {
-		defer close(l.reported)
-		defer func() { l.panicked = recover() }() // a panic on the timer's goroutine would end the process
-		// If an outer guard's limit expired first, that guard reports it.
-		if errors.Is(context.Cause(ctx), lock.ErrMaxHold) && !errors.Is(context.Cause(parent), lock.ErrMaxHold) {
-			g.observer(context.WithoutCancel(l.ctx), lock.Overran{Key: lease.Key(), Fence: lease.Fence(), Hold: g.maxHold})
-		}
-	}
-	l.disarm = context.AfterFunc(ctx, l.report)
-	return l
-}
-
-func (l *limitedLease) Context() context.Context { return l.ctx }
-
-// awaitReport waits until a due Overran event has been sent. None is sent afterwards.
-func (l *limitedLease) awaitReport() {
-	if l.disarm() {
-		l.report()
-	}
-	<-l.reported
-}
-
-// end cancels the context, and continues the observer's panic on the request's goroutine.
-func (l *limitedLease) end() {
-	l.cancel()
-	if l.panicked != nil {
-		panic(l.panicked)
 	}
 }

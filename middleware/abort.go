@@ -1,0 +1,119 @@
+package middleware
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"strconv"
+
+	"github.com/reqlock/reqlock/internal/guard/degrade"
+	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// partial reports whether a response has started and its body may be incomplete.
+func partial(w http.ResponseWriter, r *http.Request, p respwriter.Progress) bool {
+	if !p.Written() || r.Method == http.MethodHead || hijacked(w, p) {
+		return false
+	}
+	if p.Status() == http.StatusNoContent || p.Status() == http.StatusNotModified {
+		return false
+	}
+	declared, err := strconv.Atoi(respwriter.SentLength(w, p))
+	return err != nil || declared != p.Size()
+}
+
+func hijacked(w http.ResponseWriter, p respwriter.Progress) bool {
+	if own, ok := p.(*respwriter.Writer); ok && own.Hijacked() {
+		return true
+	}
+	// gin's writer does not record a hijack, but net/http reports one on an empty write.
+	_, err := w.Write(nil)
+	return errors.Is(err, http.ErrHijacked)
+}
+
+// A handlerPanic describes a handler that has not returned.
+type handlerPanic struct {
+	partial bool // whether endAfterPanic must break the connection
+	// Cause of the handler's context, if the handler reacted with http.ErrAbortHandler, as
+	// httputil.ReverseProxy does. Metrics do not count that as a panic.
+	cancelled error
+}
+
+// notePanic must be deferred. It sets req.panicked and lets the panic continue. ctx and w
+// belong to the handler.
+func (req *request) notePanic(ctx context.Context, w http.ResponseWriter, sent respwriter.Progress) {
+	if req.cause != ErrRunFailed {
+		return
+	}
+	req.panicked.partial = !inShared(req.ctx) && partial(w, req.r, sent)
+	if ctx.Err() == nil {
+		return
+	}
+	if p := recover(); p != nil {
+		if p == http.ErrAbortHandler {
+			req.panicked.cancelled = context.Cause(ctx)
+		}
+		panic(p)
+	}
+}
+
+// endAfterPanic replaces respond after a panic. It must run after the key has been released.
+func (req *request) endAfterPanic() {
+	if req.outerResponds() {
+		return
+	}
+	if req.panicked.partial {
+		defer req.guard.breakConnection(req.client, req.r) // even if the observer panics
+	}
+	if cause := req.panicked.cancelled; cause != nil && reasonFor(cause) != "" {
+		req.observe(req.r.Context(), lock.Denied{Key: req.key, Reason: string(reasonFor(cause)), Wait: req.elapsed(), Err: cause})
+	}
+}
+
+// outerResponds reports whether an outer guard with the same key has stopped the handler.
+func (req *request) outerResponds() bool {
+	return req.outer != nil && reasonFor(context.Cause(req.r.Context())) != ""
+}
+
+// abort ends a partial response so that the client sees an error. It does not return.
+func (g *Guard) abort(w http.ResponseWriter, r *http.Request) {
+	g.breakConnection(w, r)
+	panic(http.ErrAbortHandler)
+}
+
+// breakConnection prevents outer middleware that recovers from a panic, as gin's does, from
+// ending a partial response normally.
+func (g *Guard) breakConnection(w http.ResponseWriter, r *http.Request) {
+	var reached bool
+	if inShared(r.Context()) { // The Sharer is still writing, and resets the connection itself.
+		reached = respwriter.FailWrites(w)
+	} else {
+		reached = respwriter.Abort(w, r)
+	}
+	if !reached {
+		g.warnUnreachable(r)
+	}
+}
+
+// abortUnsent ends a response that the client has not received completely. A disconnected
+// client is routine and causes no panic.
+func (g *Guard) abortUnsent(w http.ResponseWriter, r *http.Request) {
+	if !clientLeft(r.Context()) || !respwriter.FailWrites(w) {
+		g.abort(w, r)
+	}
+}
+
+var connectionHidden = degrade.Problem{
+	Feature: degrade.Guard, Cause: "connection_hidden",
+	Message: "outer middleware hides the client's connection, so a partial " +
+		"response can look complete and a stalled client can keep its key: add an Unwrap method to that " +
+		"middleware's ResponseWriter, or move the middleware inside the guard",
+}
+
+// warnUnreachable reports connectionHidden, unless r has no connection, as in a unit test.
+func (g *Guard) warnUnreachable(r *http.Request) {
+	if r.Context().Value(http.ServerContextKey) != nil {
+		g.problems.Report(r.Context(), connectionHidden, nil)
+	}
+}

@@ -1,0 +1,141 @@
+package middleware
+
+import (
+	"context"
+	"maps"
+	"net/http"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/modelapi"
+	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/internal/stores/optional"
+)
+
+// runHandler calls the guarded handler and sets req.cause. A panic continues with its stack.
+func (req *request) runHandler() outcome {
+	encoding := req.client.Header()["Content-Encoding"]
+	req.announce()
+	req.cause = ErrRunFailed // unless the handler returns
+	w, r := req.w, req.r.WithContext(req.handlerContext())
+	r.Body = req.handlerBody()
+	if req.claim != nil {
+		w = req.claim.Writer(w)
+	}
+	if req.stream.logging() { // before the Recorder and the Sharer, so that all clients get the same IDs
+		w = req.stream.log.Writer(w)
+	}
+	if req.spending != nil {
+		w, r = req.spending.Begin(w, r)
+	}
+	req.preventCompression(r)
+	w, sent := respwriter.Track(w)
+	defer func() {
+		req.r.MultipartForm = r.MultipartForm // net/http removes only the files of its own request
+	}()
+	defer req.notePanic(r.Context(), w, sent)
+	ctx := r.Context()
+	if own, ok := sent.(*respwriter.Writer); ok { // otherwise the adapter discards the error
+		previous := own.DiscardLateError(ctx)
+		defer own.DiscardLateError(previous)
+	}
+	defer req.reportRejectionInStream(ctx, w)
+	req.next.ServeHTTP(w, r)
+
+	req.cause = endCause(ctx, req.next, !sent.Written() && respwriter.RouterMayRespond(w))
+	if err := respwriter.RejectionFrom(ctx).Err(); err != nil && ctx.Err() == nil && !sent.Written() {
+		req.cause = ErrFailed // like a server error, the denial is not recorded
+		return outcome{ran: true, denial: base.Ptr(req.denialFor(err)), encoding: encoding}
+	}
+	reason := reasonFor(req.cause)
+	if reason == "" || req.outerResponds() || sent.Written() && !partial(w, req.r, sent) {
+		return outcome{ran: true, bypassed: req.scope.bypassed()}
+	}
+	return outcome{ran: true, partial: sent.Written(), denial: base.Ptr(newDenial(reason, 0, req.cause)), encoding: encoding}
+}
+
+// endResponse settles the quota, which can write the last bytes, and then finishes the log.
+func (req *request) endResponse(out *outcome) {
+	defer req.stream.finish(req.ctx, req.cause, out) // even if settle panics
+	req.settle()
+}
+
+// reportRejectionInStream adds an error event to a stream that has ended early, after a quota
+// rejected one of the handler's model calls. ctx and w belong to the handler.
+func (req *request) reportRejectionInStream(ctx context.Context, w http.ResponseWriter) {
+	rejection := respwriter.RejectionFrom(ctx)
+	if rejection.Err() == nil || ctx.Err() != nil {
+		return
+	}
+	tap := modelapi.TapFrom(ctx)
+	stream := tap.Peek()
+	finished := stream.Answered // the answer had ended before the rejection
+	if rejection.Continued() {
+		finished = stream.Complete && !tap.InEvent()
+	}
+	if !finished && tap.Format().AcceptsEvents() {
+		if tap.InEvent() { // for example, the text of a late http.Error
+			_, _ = w.Write([]byte("\n\n")) // An error means that the client is gone.
+		}
+		req.guard.writeErrorEvent(w, req.view(req.r.Context()), tap.Format(), req.denialFor(rejection.Err()))
+		rejection.Set(nil) // an outer guard must not repeat the event
+	}
+}
+
+// announce sets the role header, and counts a handler that runs on the fallback.
+func (req *request) announce() {
+	switch {
+	case req.outer != nil || !req.guard.mayJoin(req.r.Context()):
+	case req.waited:
+		req.guard.setRole(req.client, roleQueued)
+	default:
+		req.guard.setRole(req.client, roleLeader)
+	}
+	if lease, ok := req.lease.(*fallbackLease); ok {
+		req.guard.fallback.countRun(req.ctx, req.r, lease)
+	}
+}
+
+func (g *Guard) setRole(w http.ResponseWriter, role string) {
+	if !g.noRole {
+		w.Header().Set(RoleHeader, role)
+	}
+}
+
+// endCause returns the cause for Claim.End and Spending.Settle after next has returned.
+func endCause(ctx context.Context, next http.Handler, routerMayRespond bool) error {
+	switch adapter, ok := next.(optional.Failer); {
+	case ctx.Err() != nil:
+		return context.Cause(ctx)
+	case unanswered(next) && ok && adapter.Failed():
+		return ErrFailed
+	case unanswered(next), routerMayRespond:
+		return ErrNotShared
+	}
+	return nil
+}
+
+// unanswered reports whether next has left the response to outer middleware.
+func unanswered(next http.Handler) bool {
+	adapter, ok := next.(optional.Unanswerer)
+	return ok && adapter.Unanswered()
+}
+
+// shareTap gives the features that read the response one Tap, through req.ctx.
+func (req *request) shareTap() {
+	if req.entry != nil || req.stream != nil || req.spending != nil || req.run != nil {
+		req.ctx = modelapi.WithTap(req.ctx)
+		if modelapi.IsModelAPI(req.r) {
+			modelapi.TapFrom(req.ctx).ExpectModel()
+		}
+	}
+}
+
+// preventCompression removes Accept-Encoding from the handler's request if a feature reads the
+// response. Outer middleware keeps the header and can still compress.
+func (req *request) preventCompression(r *http.Request) {
+	hasReaders := req.claim != nil || req.stream.logging() || req.spending != nil && modelapi.TapFrom(req.ctx).InUse()
+	if hasReaders && r.Header["Accept-Encoding"] != nil {
+		r.Header = maps.Clone(r.Header)
+		r.Header.Del("Accept-Encoding")
+	}
+}

@@ -1,0 +1,105 @@
+package middleware
+
+import (
+	"cmp"
+	"context"
+	"io"
+	"net/http"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/guard"
+	"github.com/reqlock/reqlock/internal/guard/outage"
+	"github.com/reqlock/reqlock/internal/guard/telemetry"
+	"github.com/reqlock/reqlock/internal/request/reqbody"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// A request holds the state of one call to Serve. Only the goroutine of that call
+// uses it. The fields are grouped by the stage that sets them.
+type request struct {
+	guard   *Guard
+	client  http.ResponseWriter // writer that was passed to Serve
+	r       *http.Request       // request that was passed to Serve
+	next    http.Handler
+	body    io.ReadCloser // replacement for r.Body; see installBody
+	buffers reqbody.Account
+	arrived time.Time
+	details *telemetry.Details // nil without WithObserver
+
+	outageWait *outage.Wait // nil without WithOutageWait
+
+	// classify
+	key      string
+	outer    *scope     // scope of an outer guard that holds the same key, or nil
+	work     string     // value that equal requests share; "" if the request equals no other
+	entry    *entry     // nil if the response is not recorded
+	stream   *resumable // nil if the response is not resumable
+	joinable bool
+
+	// execute; later stages wrap ctx and w for the handler
+	ctx      context.Context
+	w        http.ResponseWriter
+	run      Run       // nil unless the request leads a shared response
+	detached *detached // nil if a disconnect cancels ctx immediately
+
+	// acquire
+	scope    *scope
+	waited   bool          // whether the request has waited for another one
+	lease    lock.Lease    // nil until acquired, and nil if an outer guard holds the key
+	acquired time.Duration // time from arrival to the lease
+
+	// planSlot and takeSlot
+	slot *slotNeed // nil if the request needs no slot from this guard
+
+	// supervise
+	limit      *limitedLease // nil without WithMaxHold
+	stalls     *stallWatch
+	unwatchRun func() bool // cancels the call of run.Stopped
+
+	// claimRecord
+	claim Claim // nil if nothing will be stored
+
+	// planQuota and reserve
+	spending          Spending             // nil if no limit applies
+	reserving         <-chan reserveResult // pending result of startReserve, or nil
+	settling          <-chan lock.Settled  // pending result of startSettle, or nil
+	planned, reserved bool
+
+	// runHandler
+	cause    error // reason why the handler did not complete its response; see Claim.End
+	panicked handlerPanic
+}
+
+func (g *Guard) newRequest(w http.ResponseWriter, r *http.Request, next http.Handler) request {
+	return request{
+		guard: g, client: w, r: r, next: next, body: r.Body,
+		arrived: time.Now(), details: g.newDetails(r), outageWait: g.outages.NewWait(),
+	}
+}
+
+// An outcome describes what respond must still do. The zero value means that the
+// client has received the complete response of another request.
+type outcome struct {
+	ran      bool     // whether the handler ran
+	bypassed bool     // whether the handler reached an inner guard that did not run its own
+	partial  bool     // whether the response has started and must be aborted
+	denial   *Denial  // reason for rejecting the request or stopping its handler, or nil
+	encoding []string // Content-Encoding from before a stopped handler ran
+}
+
+// featureRequest returns the request for a feature that is called without a lease.
+func (req *request) featureRequest() *http.Request { return req.r.WithContext(req.featureContext()) }
+
+func (req *request) featureContext() *guard.Context {
+	ctx, g := req.r.Context(), req.guard
+	wait := cmp.Or(req.outageWait, guard.From(ctx).Wait)
+	return &guard.Context{Context: ctx, Env: guard.Env{Problems: &g.problems, Responses: g.responses, Wait: wait}}
+}
+
+// likelyDuplicate reports whether the claim will probably find a record. Such a request must not
+// take quota or replace the latest log before its claim, even briefly.
+func (req *request) likelyDuplicate() bool {
+	return req.entry != nil && (req.waited || req.entry.inProgress())
+}
+
+func (req *request) elapsed() time.Duration { return time.Since(req.arrived) }

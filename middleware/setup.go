@@ -1,0 +1,125 @@
+package middleware
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/reqlock/reqlock/internal/guard/degrade"
+	"github.com/reqlock/reqlock/internal/runs"
+	"github.com/reqlock/reqlock/internal/stores"
+	"github.com/reqlock/reqlock/internal/stores/optional"
+)
+
+// These set-ups protect less than they appear to. They are warnings and not errors, because
+// programs that use them must still start.
+var (
+	localRecords = degrade.Problem{
+		Feature: degrade.Replay, Cause: "local_store",
+		Message: "the locks are shared but the records stay in this process, so a retry on another pod runs again: use replay.For(locker)",
+	}
+	localLogs = degrade.Problem{
+		Feature: degrade.Resume, Cause: "local_store",
+		Message: "the locks are shared but the streams stay in this process, so another pod cannot resume them: use resume.For(locker)",
+	}
+	localBudget = degrade.Problem{
+		Feature: degrade.Quota, Cause: "local_store",
+		Message: "the locks are shared but each process counts its own quota, so N pods allow N times the limit: use quota.For(locker, scopes)",
+	}
+	localSlots = degrade.Problem{
+		Feature: degrade.Slots, Cause: "local_store",
+		Message: "the locks are shared but each process has its own slots, so N pods allow N times the Size: pass a Redis Locker to slots.New",
+	}
+	localLocks = degrade.Problem{
+		Feature: degrade.Replay, Cause: "local_locks",
+		Message: "the records are shared but memlock locks only this process, so a retry on another pod can get a false outcome_unknown: " +
+			"use a shared Locker and replay.For(locker)",
+	}
+	foreignSharer = degrade.Problem{
+		Feature: degrade.Join, Cause: "other_locker",
+		Message: "the Sharer belongs to another Locker than the guard, so a duplicate on another pod runs again: " +
+			"give the guard that redislock.Locker, or use join.For(locker) with WithReplay",
+	}
+	budgetReplaced = degrade.Problem{
+		Feature: degrade.Quota, Cause: "repeated_option",
+		Message: "WithQuota is given more than once, and only the last Budget applies: pass several scopes to one quota.For",
+	}
+	eventOptions = degrade.Problem{
+		Feature: degrade.Guard, Cause: "preset_option",
+		Message: "a webhook ignores WithCaller, WithFingerprint, WithIgnoredHeaders and WithInterrupt, and WithVerify replaces its signature check: " +
+			"remove that option, and extend EventID or Verify instead",
+	}
+	recorderReplaced = degrade.Problem{
+		Feature: degrade.Replay, Cause: "preset_option",
+		Message: "WithReplay replaces the preset's Recorder: move Transactions, Keep and Store to your own, and use replay.WithRequiredKey for payments",
+	}
+	innerOptions = degrade.Problem{
+		Feature: degrade.Guard, Cause: "nested_guard",
+		Message: "an outer guard already holds the same key: skip the outer guard on this route, or move these ineffective options to it",
+	}
+	innerDisconnect = degrade.Problem{
+		Feature: degrade.Replay, Cause: "nested_guard",
+		Message: "a disconnect cancelled a recorded handler, because an outer guard without WithReplay holds its key: " +
+			"skip the outer guard on this route, or move WithReplay to it",
+	}
+	stopGuarded = degrade.Problem{
+		Feature: degrade.Guard, Cause: "guarded_stop",
+		Message: "the stop route is behind a guard, so it waits for the handler that it must stop: remove the guard from that route",
+	}
+)
+
+// checkSetUp warns about options that do not fit each other or the Locker.
+func (g *Guard) checkSetUp() {
+	warnIf := func(wrong bool, p degrade.Problem) {
+		if wrong {
+			g.problems.Report(context.Background(), p, nil)
+		}
+	}
+	warnIf(g.budgetReplaced, budgetReplaced)
+	warnIf(g.preset.PerKey && (g.verifyReplaced || g.caller != nil || g.fingerprint != nil || g.ignoredHeaders != nil || g.grace > 0), eventOptions)
+	if _, own := g.recorder.(optional.PresetRecorder); !own && (g.preset.Configured || g.preset.KeyRequired) {
+		_, keyMissing := g.recorder.Plan(&http.Request{Method: http.MethodPost, URL: new(url.URL), Header: http.Header{}, Body: http.NoBody})
+		warnIf(g.preset.Configured || keyMissing == nil, recorderReplaced)
+	}
+	if limited, ok := g.sharer.(degrade.Limited); ok {
+		warnIf(true, limited.Problem())
+	}
+	switch stores.KindOf(g.locks) {
+	case stores.Unknown:
+		return
+	case stores.Memory:
+		warnIf(stores.PlacementOf(g.recorder) == stores.Shared, localLocks)
+	default:
+		warnIf(stores.PlacementOf(g.recorder) == stores.Local, localRecords)
+		warnIf(stores.PlacementOf(g.resumer) == stores.Local, localLogs)
+		warnIf(stores.PlacementOf(g.budget) == stores.Local, localBudget)
+		warnIf(g.slots != nil && g.slots.Fallback == nil, localSlots)
+	}
+	_, linksProcesses := g.locks.(runs.Linker)
+	warnIf(g.sharer != nil && g.sharer.Across() && !linksProcesses, foreignSharer)
+}
+
+// checkInner warns about the options of g that have no effect, because outer holds the key.
+func (g *Guard) checkInner(ctx context.Context, outer *Guard) {
+	var ignored []string
+	check := func(option string, ineffective bool) {
+		if ineffective {
+			ignored = append(ignored, option)
+		}
+	}
+	check("WithJoin", g.sharer != nil && outer.sharer == nil)
+	check("WithReplay", g.recorder != nil && outer.recorder != nil && !same(g.recorder, outer.recorder))
+	check("WithResume", g.mayLog(ctx))
+	check("WithCaller", g.caller != nil && outer.caller == nil && (outer.sharer != nil || outer.recorder != nil))
+	check("WithInterrupt", g.grace > 0 && outer.grace == 0)
+	check("WithFallback", g.fallback != nil && outer.fallback == nil)
+	check("WithOutageWait", g.outageWait > outer.outageWait)
+	check("WithTTL", g.acquire.TTL != 0 && g.acquire.TTL != outer.acquire.WithDefaults().TTL)
+	check("WithWait", g.acquire.Wait != DefaultWait && g.acquire.Wait != outer.acquire.Wait)
+	check("WithMaxQueue", g.acquire.MaxQueue != 0 && g.acquire.MaxQueue != outer.acquire.WithDefaults().MaxQueue)
+	if g != outer && len(ignored) > 0 {
+		g.problems.Report(ctx, innerOptions, errors.New(strings.Join(ignored, ", ")))
+	}
+}
