@@ -1,0 +1,79 @@
+package preset
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/guard/degrade"
+	"github.com/reqlock/reqlock/internal/stores"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/replay"
+	"github.com/reqlock/reqlock/middleware/resume"
+)
+
+// ChatConfig configures [Chat].
+type ChatConfig struct {
+	// User returns the authenticated user, and Session the conversation. Both are required, and
+	// must also work on the routes of Guard.Stop and Guard.Resume. If the Locker has other guards,
+	// give Session a constant prefix: keyfuncs.Join(keyfuncs.Const("chat"), chatID).
+	User, Session keyfuncs.Func
+
+	// Keep is the time for which a finished answer can be replayed and resumed. The default is
+	// 15 minutes.
+	Keep time.Duration
+
+	// Store is the Locker whose stores hold the answers. The default is the guard's Locker.
+	// pglock, zklock and quorums cannot store streams, so they need a Redis Locker here.
+	Store lock.Locker
+}
+
+// Chat returns the guard for a route that streams the answer of a model. Each conversation has
+// one running answer. A double click shares that answer, a retry with the same Idempotency-Key
+// replays it, and a reload resumes it.
+//
+// The key is keyfuncs.Join(c.User, c.Session). Chat stands for these options, followed by opts:
+//
+//	middleware.WithCaller(c.User)
+//	middleware.WithJoin(sharer)         // join.For(l, join.WithPrivate())
+//	middleware.WithReplay(recorder)     // replay.For(c.Store, c.Keep)
+//	middleware.WithResume(log, c.User)  // resume.For(c.Store, resume.WithKeep(c.Keep))
+//	middleware.WithDeny(middleware.OpenAIErrors)
+//	middleware.WithMaxHold(time.Hour)
+//	middleware.WithOutageWait(5 * time.Second)
+//
+// Only redislock.New shares a running answer between pods. With any other Locker except memlock,
+// Chat warns once. To accept that limit without a warning, pass your own WithJoin.
+func Chat(l lock.Locker, c ChatConfig, opts ...middleware.Option) (*middleware.Guard, error) {
+	b := builder{name: "Chat"}
+	user, session := b.required("User", c.User), b.required("Session", c.Session)
+	store, keep := b.store(l, c.Store), cmp.Or(c.Keep, 15*time.Minute)
+	b.opts = []middleware.Option{
+		middleware.WithCaller(user), middleware.WithDeny(middleware.OpenAIErrors), middleware.WithMaxHold(time.Hour),
+	}
+	if sharer, err := join.For(l, join.WithPrivate()); err == nil && !sharer.Across() && stores.KindOf(l) != stores.Memory {
+		b.add(middleware.WithJoin(localSharer{sharer}), nil)
+	} else {
+		b.add(middleware.WithJoin(sharer), err)
+	}
+	recorder, err := replay.For(store, keep)
+	b.add(middleware.WithReplay(recorder), err)
+	log, err := resume.For(store, resume.WithKeep(keep))
+	b.add(middleware.WithResume(log, user), err)
+	return b.build(l, keyfuncs.Join(user, session), opts)
+}
+
+// A localSharer makes the guard warn, because only the guard has the application's observer.
+type localSharer struct{ *join.Sharer }
+
+var _ degrade.Limited = localSharer{}
+
+func (localSharer) Problem() degrade.Problem {
+	return degrade.Problem{
+		Feature: degrade.Join, Cause: "local_store",
+		Message: "this Locker shares answers only within a pod, so a double click that reaches another pod calls the model again " +
+			"unless it has the same Idempotency-Key: use redislock.New",
+	}
+}

@@ -1,0 +1,51 @@
+package preset
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/stores/optional"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/replay"
+)
+
+// PaymentsConfig configures [Payments].
+type PaymentsConfig struct {
+	// User returns the authenticated user. Resource returns the thing that is paid for, with a
+	// constant prefix: keyfuncs.Join(keyfuncs.Const("order"), orderID). Both are required.
+	User, Resource keyfuncs.Func
+
+	// Transactions declares that the handler calls replay.Save in its database transaction. The
+	// records must then be in PostgreSQL; see [replay.WithTransactions].
+	Transactions bool
+
+	// Keep is the time for which a response is replayed. The default is 24 hours.
+	Keep time.Duration
+
+	// Store is the Locker whose store holds the records. The default is the guard's Locker.
+	// zklock cannot store records, so it needs another Locker here.
+	Store lock.Locker
+}
+
+// Payments returns the guard for a route that must not take effect twice. Requests for one
+// resource run one after another, a retry gets the first response, and a request without an
+// Idempotency-Key gets 400. The handler must still check that the resource is unpaid, because a
+// request with a new Idempotency-Key runs.
+//
+// The key is c.Resource alone, because two users can pay one order. Payments stands for these
+// options, followed by opts:
+//
+//	middleware.WithCaller(c.User)
+//	middleware.WithReplay(recorder) // replay.For(c.Store, c.Keep, replay.WithRequiredKey())
+//	middleware.WithMaxHold(5 * time.Minute)
+//	middleware.WithOutageWait(5 * time.Second)
+func Payments(l lock.Locker, c PaymentsConfig, opts ...middleware.Option) (*middleware.Guard, error) {
+	b := builder{name: "Payments"}
+	user, resource := b.required("User", c.User), b.required("Resource", c.Resource)
+	b.opts = []middleware.Option{middleware.WithCaller(user), middleware.WithMaxHold(5 * time.Minute)}
+	rules := optional.PresetRules{KeyRequired: true, Configured: c.Keep != 0 || c.Store != nil}
+	b.addRecorder(b.store(l, c.Store), cmp.Or(c.Keep, 24*time.Hour), c.Transactions, rules, replay.WithRequiredKey())
+	return b.build(l, resource, opts)
+}

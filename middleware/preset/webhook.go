@@ -1,0 +1,78 @@
+package preset
+
+import (
+	"cmp"
+	"errors"
+	"net/http"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/stores/optional"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// WebhookConfig configures [Webhook].
+type WebhookConfig struct {
+	// Source names the endpoint, such as "stripe". It is required. If two endpoints must both
+	// process one event, they need different names. It is the prefix of the key, so it must differ from
+	// the prefixes of your other keys.
+	Source string
+
+	// EventID returns the ID that all deliveries of an event share, such as keyfuncs.JSON("id").
+	// It is required, and can read r.Body. The ID of an order or a message is not enough, because
+	// its later events would get a replay. docs/guides/payments.md lists the IDs of common senders.
+	// If several senders use the endpoint, add the sender with keyfuncs.Join.
+	EventID keyfuncs.Func
+
+	// Verify checks the signature of the raw body, usually with the sender's library. It is
+	// required. See [middleware.WithVerify].
+	Verify func(r *http.Request, body []byte) error
+
+	// Transactions declares that the handler calls replay.Save in its database transaction. The
+	// records must then be in PostgreSQL; see [replay.WithTransactions].
+	Transactions bool
+
+	// Keep is the time for which a processed event is remembered. The default is seven days.
+	Keep time.Duration
+
+	// Store is the Locker whose store holds the records. The default is the guard's Locker.
+	// zklock cannot store records, so it needs another Locker here.
+	Store lock.Locker
+}
+
+// Webhook returns the guard for a route that receives signed events. A delivery that fails
+// c.Verify gets 401. After the handler has answered with 2xx, further deliveries of the event get
+// that response. While the handler runs, they wait for it or get 409 or 429.
+//
+// After any other status, a panic or a crash, the next delivery runs the handler. The handler can
+// therefore repeat a part of its work, unless c.Transactions is set. A gin handler must set its
+// status even for an empty 200. Otherwise the guard warns and records nothing, because outer
+// middleware could still write an error.
+//
+// The key is keyfuncs.Join(keyfuncs.Const(c.Source), c.EventID). Deliveries with the same key are
+// equal, even if their URLs, headers or bodies differ. Webhook also sets these options, followed
+// by opts:
+//
+//	middleware.WithVerify(c.Verify)
+//	middleware.WithMaxHold(5 * time.Minute)
+//	middleware.WithOutageWait(5 * time.Second)
+//
+// A Recorder from middleware.WithReplay also uses the event ID. With replay.WithStorable, it
+// decides which responses count as a success.
+func Webhook(l lock.Locker, c WebhookConfig, opts ...middleware.Option) (*middleware.Guard, error) {
+	b := builder{name: "Webhook"}
+	if c.Source == "" {
+		b.errs = append(b.errs, errors.New("WebhookConfig.Source is empty"))
+	}
+	key := keyfuncs.Join(keyfuncs.Const(cmp.Or(c.Source, "Source")), b.required("EventID", c.EventID))
+	b.opts = []middleware.Option{middleware.WithMaxHold(5 * time.Minute)}
+	if c.Verify == nil {
+		b.errs = append(b.errs, errors.New("WebhookConfig.Verify is nil"))
+	} else {
+		b.opts = append(b.opts, middleware.WithVerify(c.Verify))
+	}
+	rules := optional.PresetRules{PerKey: true, Configured: c.Keep != 0 || c.Store != nil}
+	b.addRecorder(b.store(l, c.Store), cmp.Or(c.Keep, 7*24*time.Hour), c.Transactions, rules)
+	return b.build(l, key, opts)
+}
