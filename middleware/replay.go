@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/stores"
@@ -167,8 +168,11 @@ func (req *request) lookUp() (out outcome, done bool) {
 // mayRunUnrecorded reports whether the handler may run although the Recorder failed
 // with err. With an Idempotency-Key, that requires a fallback and a real outage.
 func (req *request) mayRunUnrecorded(err error) bool {
-	hasFallback := req.guard.fallback != nil || req.outer != nil && req.outer.guard.fallback != nil
-	return !base.Is[*DeniedError](err) && (!req.entry.Keyed || hasFallback && !errors.Is(err, lock.ErrBusy))
+	if base.Is[*DeniedError](err) || errors.Is(err, lag.ErrOverloaded) {
+		return false
+	}
+	hasFallback := req.guard.fallback != nil || (req.outer != nil && req.outer.guard.fallback != nil)
+	return !req.entry.Keyed || (hasFallback && !errors.Is(err, lock.ErrBusy))
 }
 
 // replayed reports a replay to the observer. err is nil if the client received all of it.
@@ -267,7 +271,7 @@ func (req *request) queuesForClaim(ctx context.Context) bool {
 	if !req.entry.inProgress() || req.joinable || req.entry.claimFence == 0 || req.guard.acquire.Wait == 0 {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), maxTry)
+	ctx, cancel := lag.WithTimeout(context.WithoutCancel(ctx), maxTry)
 	defer cancel()
 	switch holder, err := stores.Holder(ctx, req.guard.locks, req.key); {
 	case err == nil && holder.Token == "": // the key is between two holders

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
+	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -33,6 +35,11 @@ func (req *request) respond(out outcome) (ran bool) {
 	return out.ran
 }
 
+var overloaded = degrade.Problem{
+	Feature: degrade.Guard, Cause: "overloaded",
+	Message: "the pod is overloaded, and rejects new requests so that running ones can finish: add pods or raise the CPU limit",
+}
+
 // writeDenial reports the denial of out and writes it, or aborts a response that has started.
 func (req *request) writeDenial(out outcome) {
 	g, ctx, d := req.guard, req.r.Context(), *out.denial
@@ -44,6 +51,9 @@ func (req *request) writeDenial(out outcome) {
 	}
 	if req.details != nil {
 		req.details.QuotaScope = d.Scope
+	}
+	if errors.Is(d.Err, lag.ErrOverloaded) {
+		g.problems.Report(ctx, overloaded, d.Err)
 	}
 	req.observe(ctx, lock.Denied{Key: req.key, Reason: string(d.Reason), Wait: req.elapsed(), Err: d.Err})
 	if out.partial {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/request/reqbody"
@@ -152,7 +153,8 @@ func (req *request) waitForSlot() (err error) {
 		return ticket, err
 	})
 	hasFallback := g.fallback != nil || holder.guard.fallback != nil
-	if errors.Is(err, lock.ErrUnavailable) && ctx.Err() == nil && hasFallback && g.slots.Fallback != nil {
+	inOutage := errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, lag.ErrOverloaded)
+	if inOutage && ctx.Err() == nil && hasFallback && g.slots.Fallback != nil {
 		g.problems.Report(ctx, slotsCountedLocally, err)
 		need.ticket, err = g.slots.Fallback.Acquire(ctx, *r)
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/request/idemkey"
@@ -111,7 +112,7 @@ func messageName(query string) (string, error) {
 // awaitRelease waits up to a second until key no longer has its current holder. A holder refuses
 // new followers as soon as the interrupt arrives, but only its release is visible to other processes.
 func (g *Guard) awaitRelease(ctx context.Context, key string) {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	ctx, cancel := lag.WithTimeout(ctx, time.Second)
 	defer cancel()
 	read := context.WithoutCancel(ctx) // Other requests can share the read.
 	first, err := stores.Holder(read, g.locks, key)
