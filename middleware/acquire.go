@@ -17,8 +17,10 @@ import (
 // lockOptions returns the options with which a newly arrived request acquires its key.
 func (req *request) lockOptions() lock.Options {
 	g, o := req.guard, req.guard.acquire
-	if g.grace > 0 || req.stream != nil || g.mayJoin(req.r.Context()) && g.sharer.Across() {
-		if o.Work = req.work; o.Work == "" {
+	joinsAcross := g.mayJoin(req.r.Context()) && g.sharer.Across()
+	if g.grace > 0 || req.stream != nil || joinsAcross {
+		o.Work = req.work
+		if o.Work == "" {
 			o.Work = rand.Text() // a holder with Work receives interrupts immediately
 		}
 	}
@@ -86,7 +88,9 @@ func (req *request) waitForKey(ctx context.Context, o lock.Options) (lock.Lease,
 	beginWait(req.details)
 	defer endWait(req.details)
 	g := req.guard
-	if o.Wait == 0 || req.spending == nil && !req.needsReadAhead() && (g.sharer == nil || g.noRole) {
+	setsRole := g.sharer != nil && !g.noRole
+	triesFirst := o.Wait != 0 && (req.spending != nil || req.needsReadAhead() || setsRole)
+	if !triesFirst {
 		return req.callLocker(ctx, o, 0)
 	}
 	deadline, try := time.Now().Add(o.Wait), o
@@ -114,7 +118,10 @@ const maxClaimLag = 500 * time.Millisecond
 // isRetry reports whether an equal request has a record. With an Idempotency-Key, isRetry looks
 // again after lag.
 func (req *request) isRetry(ctx context.Context, lag time.Duration) bool {
-	return req.hasRecord() || req.entry.keyed() && base.Sleep(ctx, lag) && req.hasRecord()
+	if req.hasRecord() {
+		return true
+	}
+	return req.entry.keyed() && base.Sleep(ctx, lag) && req.hasRecord()
 }
 
 // readAhead reads a small body before the request waits; see needsReadAhead.
@@ -178,7 +185,8 @@ func (req *request) acquirePrimary(ctx context.Context, o lock.Options, nextWait
 		start := time.Now()
 		lease, err := req.guard.locks.Acquire(ctx, req.key, o)
 		waited := time.Since(start)
-		if req.outageWait == nil || nextWait > 0 && worthWaiting(err, nextWait) || !req.outageWait.Again(ctx, outage.Acquire, err) {
+		nextCallWaits := nextWait > 0 && worthWaiting(err, nextWait)
+		if req.outageWait == nil || nextCallWaits || !req.outageWait.Again(ctx, outage.Acquire, err) {
 			return lease, err
 		}
 		req.readAhead()

@@ -26,7 +26,8 @@ var responseMemoryFull = degrade.Problem{Feature: degrade.Guard, Cause: "respons
 // admit rejects a request that would buffer a response while the memory for responses is full.
 func (req *request) admit() error {
 	g := req.guard
-	if req.run == nil && req.entry == nil && req.stream == nil || !g.responses.Full() {
+	buffers := req.run != nil || req.entry != nil || req.stream != nil
+	if !buffers || !g.responses.Full() {
 		return nil
 	}
 	err := fmt.Errorf("middleware: responses occupy %d bytes or more", g.responses.Limit())

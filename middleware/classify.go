@@ -20,10 +20,12 @@ import (
 func (req *request) classify() (err error) {
 	g, r := req.guard, req.r
 	defer req.buffers.DropCopies()
-	if req.key, err = req.derive("key", g.key); err != nil {
+	req.key, err = req.derive("key", g.key)
+	if err != nil {
 		return err
 	}
-	if req.outer = g.outerScope(r.Context(), req.key); req.outer != nil {
+	req.outer = g.outerScope(r.Context(), req.key)
+	if req.outer != nil {
 		g.checkInner(r.Context(), req.outer.guard)
 		if g.recorder == nil || req.recordedByOuter() {
 			return nil
@@ -160,7 +162,10 @@ func WithVerify(verify func(r *http.Request, body []byte) error) Option {
 // skips reports whether r goes directly to the handler. With WithVerify, a forged request must not
 // get there by choosing its method.
 func (g *Guard) skips(r *http.Request) bool {
-	return r.Method == http.MethodOptions && g.verify == nil || g.skip != nil && g.skip(r)
+	if r.Method == http.MethodOptions && g.verify == nil {
+		return true
+	}
+	return g.skip != nil && g.skip(r)
 }
 
 // verify calls the function of WithVerify.

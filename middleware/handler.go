@@ -47,7 +47,7 @@ func (req *request) runHandler() outcome {
 		return outcome{ran: true, denial: base.Ptr(req.denialFor(err)), encoding: encoding}
 	}
 	reason := reasonFor(req.cause)
-	if reason == "" || req.outerResponds() || sent.Written() && !partial(w, req.r, sent) {
+	if reason == "" || req.outerResponds() || (sent.Written() && !partial(w, req.r, sent)) {
 		return outcome{ran: true, bypassed: req.scope.bypassed()}
 	}
 	return outcome{ran: true, partial: sent.Written(), denial: base.Ptr(newDenial(reason, 0, req.cause)), encoding: encoding}
@@ -133,7 +133,8 @@ func (req *request) shareTap() {
 // preventCompression removes Accept-Encoding from the handler's request if a feature reads the
 // response. Outer middleware keeps the header and can still compress.
 func (req *request) preventCompression(r *http.Request) {
-	hasReaders := req.claim != nil || req.stream.logging() || req.spending != nil && modelapi.TapFrom(req.ctx).InUse()
+	readsUsage := req.spending != nil && modelapi.TapFrom(req.ctx).InUse()
+	hasReaders := req.claim != nil || req.stream.logging() || readsUsage
 	if hasReaders && r.Header["Accept-Encoding"] != nil {
 		r.Header = maps.Clone(r.Header)
 		r.Header.Del("Accept-Encoding")

@@ -145,7 +145,8 @@ func (req *request) join() outcome {
 	var out outcome
 	call.Lead = func(w http.ResponseWriter, r *http.Request, run Run) error {
 		attempt := o.WaitUntil(deadline)
-		if attempt.Except = run.Except(); len(attempt.Except) > 0 { // WithWait applies behind an equal request
+		attempt.Except = run.Except()
+		if len(attempt.Except) > 0 { // WithWait applies behind an equal request
 			attempt.Wait = max(attempt.Wait, o.WaitUntil(start.Add(g.acquire.Wait)).Wait)
 		}
 		if closable, ok := run.(optional.ClosableRun); ok && req.stream != nil && !req.entry.keyed() {

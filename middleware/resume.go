@@ -100,7 +100,8 @@ func (g *Guard) Resume(w http.ResponseWriter, r *http.Request) {
 func (req *request) resume() outcome {
 	g, ctx := req.guard, req.r.Context()
 	var err error
-	if req.key, err = req.derive("key", g.key); err != nil {
+	req.key, err = req.derive("key", g.key)
+	if err != nil {
 		return req.reject(err)
 	}
 	if err := req.identifyStream(); err != nil {

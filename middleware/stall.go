@@ -132,7 +132,8 @@ func (s *stallWatch) stop() {
 	if s.disarm != nil {
 		s.disarm()
 	}
-	if s.r.ProtoMajor == 1 && (s.readsFailed || s.body.unread.Load() && reasonFor(context.Cause(s.ctx)) != "") {
+	stoppedDuringUpload := s.body.unread.Load() && reasonFor(context.Cause(s.ctx)) != ""
+	if s.r.ProtoMajor == 1 && (s.readsFailed || stoppedDuringUpload) {
 		// Otherwise net/http waits for the rest of the body before it sends the denial.
 		s.w.Header().Set("Connection", "close")
 	}

@@ -61,7 +61,8 @@ var (
 
 func (req *request) stop() (stopped bool, err error) {
 	g, ctx := req.guard, req.r.Context()
-	if req.key, err = req.derive("key", g.key); err != nil {
+	req.key, err = req.derive("key", g.key)
+	if err != nil {
 		return false, err
 	}
 	name, err := messageName(req.r.URL.RawQuery)
@@ -73,7 +74,8 @@ func (req *request) stop() (stopped bool, err error) {
 		return false, nil
 	case name == "":
 		// WithOutageWait does not apply, because a repeated interrupt could stop the next holder.
-		if stopped, err = g.Interrupt(ctx, req.key); stopped && g.sharer != nil {
+		stopped, err = g.Interrupt(ctx, req.key)
+		if stopped && g.sharer != nil {
 			g.awaitRelease(ctx, req.key)
 		}
 		return stopped, err
@@ -116,8 +118,12 @@ func (g *Guard) awaitRelease(ctx context.Context, key string) {
 	defer cancel()
 	read := context.WithoutCancel(ctx) // Other requests can share the read.
 	first, err := stores.Holder(read, g.locks, key)
-	for holder, pause := first, time.Millisecond; err == nil && holder.Token != "" && base.Sleep(ctx, pause); pause = min(2*pause, 25*time.Millisecond) {
-		if holder, err = stores.Holder(read, g.locks, key); holder.Token != first.Token || holder.Fence != first.Fence {
+	if err != nil || first.Token == "" {
+		return
+	}
+	for pause := time.Millisecond; base.Sleep(ctx, pause); pause = min(2*pause, 25*time.Millisecond) {
+		holder, err := stores.Holder(read, g.locks, key)
+		if err != nil || holder.Token != first.Token || holder.Fence != first.Fence {
 			return
 		}
 	}

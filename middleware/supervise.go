@@ -12,7 +12,8 @@ import (
 func (req *request) supervise() {
 	if req.guard.maxHold > 0 {
 		req.limit = req.guard.limitHold(req.ctx, req.holder().lease)
-		if req.ctx = req.limit.ctx; req.outer == nil {
+		req.ctx = req.limit.ctx
+		if req.outer == nil {
 			req.scope.lease = req.limit
 		}
 	}

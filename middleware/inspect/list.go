@@ -81,16 +81,19 @@ func (h *handler) parseQuery(raw string) (q lock.Query, problem string) {
 	if err != nil {
 		return q, "The query string is not correctly URL-encoded."
 	}
-	if q.Prefix = params.Get("prefix"); (q.Prefix != "" || params.Get("search") != "") && h.mask.hides() {
+	q.Prefix = params.Get("prefix")
+	if (q.Prefix != "" || params.Get("search") != "") && h.mask.hides() {
 		return q, "Filters are disabled, because keys are hidden."
 	}
 	if limit := params.Get("limit"); limit != "" {
-		if q.Limit, err = strconv.Atoi(limit); err != nil || q.Limit < 1 || q.Limit > lock.MaxQueryLimit {
+		q.Limit, err = strconv.Atoi(limit)
+		if err != nil || q.Limit < 1 || q.Limit > lock.MaxQueryLimit {
 			return q, fmt.Sprintf("The limit must be a number from 1 to %d.", lock.MaxQueryLimit)
 		}
 	}
 	var ok bool
-	if q.Cursor, ok = h.mask.decode(params.Get("cursor")); !ok {
+	q.Cursor, ok = h.mask.decode(params.Get("cursor"))
+	if !ok {
 		return q, "The cursor is invalid. Start again from the first page."
 	}
 	return q, ""

@@ -180,8 +180,11 @@ func (a *attempt) finish(ctx context.Context, v any) error {
 // confirmCommit keeps the caller from acknowledging a message whose changes were rolled back.
 func (a *attempt) confirmCommit(ctx context.Context) error {
 	found, err := a.Ledger.Store.Get(ctx, a.ID)
-	if err != nil || found != nil && found.Fence == 0 {
+	if err != nil {
 		return err
+	}
+	if found != nil && found.Fence == 0 {
+		return nil
 	}
 	a.Drop(ctx)
 	return errNotCommitted

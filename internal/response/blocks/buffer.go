@@ -27,7 +27,10 @@ func (l Limit) Allows(b *Buffer) bool { return l.AllowsMore(b, 0) }
 // AllowsMore is like Allows after n more bytes that are not packed yet.
 func (l Limit) AllowsMore(b *Buffer, n int) bool {
 	size := b.size + int64(n)
-	return size <= l.Bytes || l.Elastic && size <= MaxBody && b.stored <= min(MaxStored, size/2)
+	if size <= l.Bytes {
+		return true
+	}
+	return l.Elastic && size <= MaxBody && b.stored <= min(MaxStored, size/2)
 }
 
 // String describes the limit for a log message.
@@ -116,7 +119,7 @@ func (b *Buffer) CloseBlock() { b.open = false }
 // NextToPack returns the body offset at which the oldest unpacked block ends. ok is false if all
 // closed blocks are packed.
 func (b *Buffer) NextToPack() (end int64, ok bool) {
-	if left := len(b.blocks) - b.packed; left == 0 || left == 1 && b.open {
+	if left := len(b.blocks) - b.packed; left == 0 || (left == 1 && b.open) {
 		return 0, false
 	}
 	return b.size - b.unpacked + int64(b.blocks[b.packed].Size), true

@@ -73,7 +73,8 @@ func (w *Writer) Unsent() bool { return w.unsent }
 func (w *Writer) Write(p []byte) (int, error) {
 	if !w.unsent {
 		n, err := w.Passthrough.Write(p)
-		if w.unsent = respwriter.IsConnectionError(err); !w.unsent {
+		w.unsent = respwriter.IsConnectionError(err)
+		if !w.unsent {
 			return n, err
 		}
 	}
@@ -86,7 +87,8 @@ func (w *Writer) Write(p []byte) (int, error) {
 func (w *Writer) FlushError() error {
 	if !w.unsent {
 		err := w.Passthrough.FlushError()
-		if w.unsent = respwriter.IsConnectionError(err); !w.unsent {
+		w.unsent = respwriter.IsConnectionError(err)
+		if !w.unsent {
 			return err
 		}
 	}

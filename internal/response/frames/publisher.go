@@ -100,7 +100,8 @@ func (p Publisher) readBatch(ctx context.Context, body *blocks.Buffer) error {
 		if err != nil {
 			return err
 		}
-		if blocks.Write(body, part); flush {
+		blocks.Write(body, part)
+		if flush {
 			body.Flush()
 		}
 		if body.Size() >= batchSize || !p.Reader.Ready() {

@@ -41,7 +41,8 @@ func (l *Ledger) abandoned(ctx context.Context, id records.ID, found, own uint64
 	}
 	var until int64
 	age := time.Duration(own-found) * time.Microsecond
-	if l.pending.FailedRecently() || age > minDoubtfulAge && age < maxDoubtfulAge {
+	doubtful := age > minDoubtfulAge && age < maxDoubtfulAge
+	if doubtful || l.pending.FailedRecently() {
 		until = time.Now().Add(lateResultWait).UnixMilli()
 	}
 	_, err = l.Store.Write(ctx, id, own, strconv.FormatInt(until, 10), max(keep, 2*lateResultWait))

@@ -101,10 +101,15 @@ func (r *Registry) Stop(ctx context.Context, id runs.MessageID) (held bool, err 
 
 // evict removes the Stops in memory that have expired or exceed the limit. The mutex is held.
 func (r *Registry) evict() {
-	for ; len(r.order) > maxInMemory || len(r.order) > 0 && time.Since(r.order[0].at) > keep; r.order = r.order[1:] {
-		if oldest := r.order[0]; r.stopped[oldest.name] == oldest.at {
+	for len(r.order) > 0 {
+		oldest := r.order[0]
+		if len(r.order) <= maxInMemory && time.Since(oldest.at) <= keep {
+			return
+		}
+		if r.stopped[oldest.name] == oldest.at {
 			delete(r.stopped, oldest.name)
 		}
+		r.order = r.order[1:]
 	}
 }
 
