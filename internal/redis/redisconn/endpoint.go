@@ -13,6 +13,7 @@ import (
 	"net"
 	"reflect"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 	"unsafe"
@@ -37,7 +38,7 @@ type Endpoint struct {
 	timeout   time.Duration // limit of one step
 	newClient func(*redis.Options) *redis.Client
 	app       *redis.Client // source of the hooks; nil for a Cluster node
-	clients   []*redis.Client
+	clients   sync.Map      // set of *redis.Client
 
 	credentials credentials
 	cancel      context.CancelFunc // ends credentials.lifetime
@@ -65,7 +66,7 @@ func FromOptions(o *redis.Options, timeout time.Duration, newClient func(*redis.
 }
 
 // NewClient returns a client with at most poolSize connections. Each adjust function
-// can change the derived options. NewClient must not be called concurrently.
+// can change the derived options.
 func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redis.Client {
 	o := *e.Options
 	o.MaxRetries = -1
@@ -88,15 +89,23 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 		f(&o)
 	}
 	client := e.newClient(&o)
-	e.clients = append(e.clients, client)
+	e.clients.Store(client, nil)
 	return client
+}
+
+// CloseClient closes a client that NewClient has returned, unless it is already closed.
+func (e *Endpoint) CloseClient(client *redis.Client) error {
+	if _, open := e.clients.LoadAndDelete(client); open {
+		return client.Close()
+	}
+	return nil
 }
 
 // Close closes every client that NewClient has returned.
 func (e *Endpoint) Close() (err error) {
 	e.cancel()
-	for _, client := range e.clients {
-		err = errors.Join(err, client.Close())
+	for client := range e.clients.Range {
+		err = errors.Join(err, e.CloseClient(client.(*redis.Client)))
 	}
 	return err
 }
