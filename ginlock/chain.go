@@ -1,0 +1,114 @@
+package ginlock
+
+import (
+	"net/http"
+	"reflect"
+	"sync"
+
+	"github.com/gin-gonic/gin"
+
+	"github.com/reqlock/reqlock/internal/guard/degrade"
+	"github.com/reqlock/reqlock/internal/stores/optional"
+)
+
+// position returns the chain that c runs, and the index of the running handler. gin has no API for
+// them, so this file reads private fields. If gin renames one, every request is guarded.
+func position(c *gin.Context) (chain uintptr, index int, last bool) {
+	v := reflect.ValueOf(c).Elem()
+	if handlers, i := v.FieldByName("handlers"), v.FieldByName("index"); handlers.IsValid() && i.CanInt() {
+		return handlers.Pointer(), int(i.Int()), handlers.Len() > 0 && int(i.Int()) == handlers.Len()-1
+	}
+	return 0, 0, false
+}
+
+// bypassed reports whether the request matches no route and the guard comes from router.Use. Such
+// a request must get 404 and not 400. catchAll is true if NoRoute or NoMethod has handlers.
+func (h *handlers) bypassed() (bypassed, catchAll bool) {
+	if h.c.FullPath() != "" {
+		return false, false
+	}
+	if engine := reflect.Indirect(reflect.ValueOf(h.c).Elem().FieldByName("engine")); engine.IsValid() {
+		for allField, ownField := range map[string]string{"allNoRoute": "noRoute", "allNoMethod": "noMethod"} {
+			if all, own := engine.FieldByName(allField), engine.FieldByName(ownField); all.IsValid() && own.IsValid() && all.Pointer() == h.chain {
+				return h.index < all.Len()-own.Len(), own.Len() > 0
+			}
+		}
+	}
+	return false, false
+}
+
+// A warning is a handler that only makes the guard report a problem.
+type warning struct{ cause, message string }
+
+var (
+	_ optional.Bypasser = warning{}
+
+	noRoute = warning{"no_route", "a request that matches no route was served without the guard of router.Use: " +
+		"call router.NoRoute(guard, handler) or NoMethod, or put the guard on a group if that handler needs none"}
+	guardLast = warning{"guard_last", "no handler follows the guard, so it protects nothing: put the guard before the handler"}
+)
+
+func (warning) ServeHTTP(http.ResponseWriter, *http.Request) {}
+
+func (w warning) Bypass(problems *degrade.Reporter) {
+	problems.ReportInBackground(degrade.Problem{Feature: degrade.Guard, Cause: w.cause, Message: w.message}, nil)
+}
+
+// forwarded reports whether router.HandleContext has restarted the chain inside the outer guard,
+// and has replaced a writer that the outer guard needs. A compressor that has started again keeps
+// the response, because it would corrupt any other one.
+func (h *handlers) forwarded(outer *handlers) bool {
+	restarted := h.chain != outer.chain || h.index <= outer.index
+	compressed := h.c.Request.Header["Accept-Encoding"] != nil && h.c.Writer.Header()["Content-Encoding"] != nil
+	return restarted && outer.shared != nil && !compressed
+}
+
+// endForward must be deferred. It passes the header through all guards, because HandleContext
+// commits it next. It also notes a panic, which a restarted gin.Recovery would hide from them.
+func (w *writer) endForward(c *gin.Context) {
+	p := recover()
+	for ; w != nil; w = w.outer {
+		w.panicked = w.panicked || p != nil
+		w.end(w.panicked || len(c.Errors) > 0)
+		w.client.mu.Lock()
+		w.client.paused = true
+	}
+	if p != nil {
+		panic(p)
+	}
+}
+
+// A client is the writer that the guard receives. With WithJoin, another goroutine writes to it.
+// That goroutine must pause while HandleContext uses gin's writer.
+type client struct {
+	gin.ResponseWriter
+	mu     sync.Mutex // held during a call or a pause
+	paused bool
+}
+
+func (w *client) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
+func (w *client) Header() http.Header {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.ResponseWriter.Header()
+}
+
+func (w *client) Write(p []byte) (int, error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.ResponseWriter.Write(p)
+}
+
+func (w *client) Flush() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.ResponseWriter.Flush()
+}
+
+func (w *client) resume() {
+	if w.paused {
+		w.paused = false
+		w.mu.Unlock()
+	}
+}
