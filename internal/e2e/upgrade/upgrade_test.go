@@ -19,6 +19,7 @@ const (
 	first = iota
 	second
 	third
+	fourth
 )
 
 var releases = []struct {
@@ -29,6 +30,7 @@ var releases = []struct {
 	first:  {releasetest.First, []string{"pod.go"}, []string{"redislock"}},
 	second: {releasetest.Second, []string{"pod.go", "pod_71377d0.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock"}},
 	third:  {releasetest.Third, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	fourth: {releasetest.Fourth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 }
 
 var (
@@ -67,6 +69,7 @@ var scenarios = []struct {
 	{"slot rotation", third, []string{"slots"}, testSlotRotation},
 	{"tenant at its limit", third, []string{"slots"}, testTenantAtItsLimit},
 	{"lost reply", third, []string{"slots"}, testLostSlotReply},
+	{"named Stop", fourth, redisLockers, testNamedStop},
 }
 
 // TestRollingUpgrade runs a pod of each release together with a current pod.
@@ -353,4 +356,30 @@ func testChatPreset(t *testing.T, s *service) {
 	stop := s.ended(t, send(t, s.second, request{path: path + "/stop"}))
 	require.JSONEq(t, `{"stopped":true}`, stop.body)
 	s.finished(t, pending, http.StatusConflict)
+}
+
+func testNamedStop(t *testing.T, s *service) {
+	const path = "/chat/named:1%25"
+	message := func(name string) request { return withIdempotencyKey(request{path: path, body: name}, name) }
+	stop := func(pod, name string) string {
+		return s.finished(t, send(t, pod, request{path: path + "/stop?message=" + name}), http.StatusOK).body
+	}
+
+	// The Stop arrives before its message.
+	require.JSONEq(t, `{"stopped":false}`, stop(s.first, "early"))
+	assert.Contains(t, s.finished(t, send(t, s.second, message("early")), http.StatusConflict).body, "interrupted")
+	s.await(t, "the lock is released", s.idle)
+
+	// The Stop of another message leaves the running one alone.
+	pending := send(t, s.first, message("kept"))
+	handler := s.started(t, pending)
+	require.JSONEq(t, `{"stopped":false}`, stop(s.second, "other"))
+	handler.body <- "{}"
+	s.finished(t, pending, http.StatusCreated)
+	s.await(t, "the lock is released", s.idle)
+
+	pending = send(t, s.first, message("running"))
+	s.started(t, pending)
+	require.JSONEq(t, `{"stopped":true}`, stop(s.second, "running"))
+	assert.Contains(t, s.finished(t, pending, http.StatusConflict).body, "interrupted")
 }
