@@ -234,3 +234,38 @@ func (e noneOf) Error() string {
 	}
 	return s.String()
 }
+
+// Sorted returns the smaller and the larger of the keys of a and b. Use it for a request that
+// changes two things, such as a transfer. Two nested guards with the same Locker, first on the
+// outside, then lock both keys in the same order for every request, and cannot deadlock:
+//
+//	first, second := keyfuncs.Sorted(payer, payee)
+//	router.POST("/transfers", ginlock.New(locks, first), ginlock.New(locks, second), transfer)
+//
+// a and b need the same prefix, so that one account always has one key. If the keys are equal, the
+// inner guard uses the outer guard's lease. If a or b fails, both functions fail, so no lock is
+// taken. For more than two keys, use lock.AcquireAll.
+//
+// Do not use a sorted key for a guard with replay, because the record would then depend on the
+// payee. Sorted panics if a or b is nil.
+func Sorted(a, b Func) (first, second Func) {
+	mustHave("Sorted", a, b)
+	pick := func(index int) Func {
+		return func(r *http.Request) (string, error) {
+			var keys [2]string
+			for i, f := range []Func{a, b} {
+				key, err := f(r)
+				if err != nil {
+					return "", err
+				}
+				if key == "" {
+					return "", missing("key function "+strconv.Itoa(i+1), "")
+				}
+				keys[i] = key
+			}
+			slices.Sort(keys[:])
+			return keys[index], nil
+		}
+	}
+	return pick(0), pick(1)
+}

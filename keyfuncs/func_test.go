@@ -77,6 +77,7 @@ func TestProgrammerErrorsPanic(t *testing.T) {
 		"keyfuncs: FirstOf: needs at least one Func":                     func() { keyfuncs.FirstOf() },
 		"keyfuncs: FirstOf: Func 1 of 1 is nil":                          func() { keyfuncs.FirstOf(nil) },
 		"keyfuncs: Hash: Func 1 of 1 is nil":                             func() { keyfuncs.Hash(nil) },
+		"keyfuncs: Sorted: Func 2 of 2 is nil":                           func() { keyfuncs.Sorted(some, nil) },
 		"keyfuncs: Const: the value is empty":                            func() { keyfuncs.Const("") },
 		"keyfuncs: Header: the name is empty":                            func() { keyfuncs.Header("") },
 		"keyfuncs: Cookie: the name is empty":                            func() { keyfuncs.Cookie("") },
@@ -237,4 +238,27 @@ func TestJoinAllocatesOnlyTheKey(t *testing.T) {
 	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.Header("X-Session-ID"))
 	r := request("X-User-ID", "u1", "X-Session-ID", "s:1")
 	assert.LessOrEqual(t, testing.AllocsPerRun(100, func() { _, _ = key(r) }), 1.0)
+}
+
+func TestSorted(t *testing.T) {
+	broken := errors.New("broken")
+	failure := want{err: broken, text: broken.Error()}
+	empty := missing("keyfuncs: key function 2: missing")
+	for name, tt := range map[string]struct {
+		a, b          keyfuncs.Func
+		first, second want
+	}{
+		"in order": {value("ann"), value("bob"), is("ann"), is("bob")},
+		"reversed": {value("bob"), value("ann"), is("ann"), is("bob")},
+		"equal":    {value("ann"), value("ann"), is("ann"), is("ann")},
+		"a fails":  {fails(broken), value("ann"), failure, failure},
+		"b fails":  {value("ann"), fails(broken), failure, failure},
+		"b empty":  {value("ann"), value(""), empty, empty},
+	} {
+		t.Run(name, func(t *testing.T) {
+			first, second := keyfuncs.Sorted(tt.a, tt.b)
+			tt.first.check(t, first, request())
+			tt.second.check(t, second, request())
+		})
+	}
 }
