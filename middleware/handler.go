@@ -29,6 +29,9 @@ func (req *request) runHandler() outcome {
 	}
 	req.preventCompression(r)
 	w, sent := respwriter.Track(w)
+	if req.inner != nil {
+		req.inner.header = w.Header()
+	}
 	defer func() {
 		req.r.MultipartForm = r.MultipartForm // net/http removes only the files of its own request
 	}()

@@ -3,6 +3,8 @@ package middleware
 import (
 	"cmp"
 	"context"
+	"errors"
+	"net/http"
 	"reflect"
 	"sync/atomic"
 
@@ -89,6 +91,49 @@ func reportToOuter(ctx context.Context, out outcome) {
 // bypassed reports whether an inner guard has rejected, joined or replayed the request.
 func (s *scope) bypassed() bool { return s.innerBypassed.Load() && !s.innerRan.Load() }
 
+// A denialNote lets an inner guard report that a recorded response is its denial. The status does
+// not show that, because a DenyFunc can write any status.
+type denialNote struct {
+	header http.Header // header of the handler's writer, which identifies the response
+	denied atomic.Pointer[error]
+}
+
+type denialNoteKey struct{}
+
+func denialNoteFrom(ctx context.Context) *denialNote {
+	n, _ := ctx.Value(denialNoteKey{}).(*denialNote)
+	return n
+}
+
+// cause returns the cause for Claim.End if the response is a denial. n may be nil.
+func (n *denialNote) cause() error {
+	if n == nil || n.denied.Load() == nil {
+		return nil
+	}
+	return *n.denied.Load()
+}
+
+// noteDenial reports the denial of this guard, or of an inner one, to the next outer guard.
+func (req *request) noteDenial(out outcome) {
+	outer := denialNoteFrom(req.r.Context())
+	// A handler can also call a guard with a writer of its own, and then respond itself.
+	if outer == nil || !sameHeader(outer.header, req.client.Header()) {
+		return
+	}
+	var cause error
+	switch {
+	case out.denial == nil:
+		cause = req.inner.cause()
+	case out.ran && !errors.Is(req.cause, ErrFailed): // The stopped handler may have had an effect.
+		cause = ErrRunFailed
+	default:
+		cause = ErrFailed
+	}
+	if cause != nil {
+		outer.denied.Store(&cause)
+	}
+}
+
 // mayJoin reports whether g can share responses. It cannot inside a shared response.
 // It also cannot inside a guard with the same Sharer, because the request could then
 // follow a leader that waits for the outer guard's key.
@@ -113,3 +158,8 @@ func (g *Guard) chargedByOuter(ctx context.Context) bool {
 
 // same is like ==, but returns false for nil and for values that are not comparable.
 func same(a, b any) bool { return a != nil && reflect.ValueOf(a).Comparable() && a == b }
+
+// sameHeader reports whether a and b are one map.
+func sameHeader(a, b http.Header) bool {
+	return reflect.ValueOf(a).UnsafePointer() == reflect.ValueOf(b).UnsafePointer()
+}

@@ -1,6 +1,7 @@
 package middleware
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -32,6 +33,9 @@ import (
 //
 // If the Locker or the Recorder is unavailable, a request with an Idempotency-Key is
 // rejected as [Unavailable]. With [WithFallback] it runs and is not recorded.
+//
+// The denial of an inner guard is not recorded. A retry runs again, or gets CutShort if the inner
+// guard had stopped the running handler.
 //
 // If an outer guard holds the same key, only the outermost guard with this option records.
 // A disconnect then cancels the handler, unless the guard that holds the key has the option.
@@ -68,9 +72,13 @@ type Recorder interface {
 	Claim(w http.ResponseWriter, r *http.Request, e Entry, fence uint64) (Claim, error)
 }
 
-// handlerContext returns req.ctx with the operation ID and the values that the Recorder adds.
+// handlerContext returns req.ctx with req.inner, the operation ID and the values that the Recorder adds.
 func (req *request) handlerContext() context.Context {
 	ctx := req.ctx
+	if req.claim != nil || denialNoteFrom(ctx) != nil {
+		req.inner = new(denialNote)
+		ctx = context.WithValue(ctx, denialNoteKey{}, req.inner)
+	}
 	if e := req.entry; e.keyed() {
 		ctx = operation.NewContext(ctx, records.ID{Key: e.Key, Name: e.Name})
 	}
@@ -108,7 +116,8 @@ type Claim interface {
 	// End stores the response and returns within three seconds. If Writer was not called,
 	// End stores nothing. cause is nil if the handler finished normally. Otherwise it is
 	// the cause of the handler's context, [ErrRunFailed] after a panic, or [ErrNotShared]
-	// or [ErrFailed] if outer middleware writes the response.
+	// or [ErrFailed] if outer middleware writes the response. If the response is the denial of
+	// an inner guard, cause is ErrRunFailed after a stopped handler, and otherwise ErrFailed.
 	//
 	// unsent reports that a write to the client failed and was hidden from the handler.
 	End(ctx context.Context, cause error) (unsent bool)
@@ -253,7 +262,9 @@ func (req *request) store(out *outcome) {
 	if req.claim == nil {
 		return
 	}
-	if req.claim.End(context.WithoutCancel(req.ctx), req.cause) {
+	cause := cmp.Or(req.cause, req.inner.cause())
+	unsent := req.claim.End(context.WithoutCancel(req.ctx), cause)
+	if unsent {
 		out.partial = true
 	}
 	if claim, ok := req.claim.(optional.PendingClaim); ok && req.entry.Keyed {

@@ -57,7 +57,8 @@ type request struct {
 	unwatchRun func() bool // cancels the call of run.Stopped
 
 	// claimRecord
-	claim Claim // nil if nothing will be stored
+	claim Claim       // nil if nothing will be stored
+	inner *denialNote // nil unless this guard or an outer one records the response
 
 	// planQuota and reserve
 	spending          Spending             // nil if no limit applies

@@ -22,6 +22,7 @@ const statusClientClosedRequest = 499
 func (req *request) respond(out outcome) (ran bool) {
 	ctx := req.r.Context()
 	reportToOuter(ctx, out)
+	req.noteDenial(out)
 	switch {
 	case out.denial != nil && !out.ran && clientLeft(ctx):
 		req.observe(ctx, lock.Abandoned{Key: req.key, Wait: req.elapsed()})
