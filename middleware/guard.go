@@ -74,6 +74,9 @@ func (g *Guard) Interrupt(ctx context.Context, key string) (bool, error) {
 // [WithReplay], [WithResume] or a token quota, http.CloseNotifier is not available.
 // With WithJoin, a disconnect cancels the context only when the last client has left.
 //
+// next receives a copy of r. Serve copies the parsed forms, the Pattern and the changes to
+// the header back to r, for outer middleware.
+//
 // An adapter's next can have the methods Unanswered() bool and Failed() bool. If
 // Unanswered returns true after next has run, outer middleware writes the response.
 // Followers then run their own handlers, and retries get [OutcomeUnknown]. If Failed
@@ -114,8 +117,10 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 		joining := base.Ptr(req) // a copy, so that only joinable requests escape to the heap
 		req.buffers = reqbody.Account{}
 		defer joining.buffers.Close()
+		defer joining.handled.copyTo(r)
 		return joining.respond(joining.preferRecord(joining.join()))
 	}
+	defer req.handled.copyTo(r)
 	return req.respond(req.preferRecord(req.execute(r.Context(), w, req.lockOptions(), nil)))
 }
 

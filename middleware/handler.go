@@ -8,6 +8,7 @@ import (
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/internal/response/transcript"
 	"github.com/reqlock/reqlock/internal/stores/optional"
 )
 
@@ -28,13 +29,11 @@ func (req *request) runHandler() outcome {
 		w, r = req.spending.Begin(w, r)
 	}
 	req.preventCompression(r)
+	req.handled.track(req.r, r)
 	w, sent := respwriter.Track(w)
 	if req.inner != nil {
 		req.inner.header = w.Header()
 	}
-	defer func() {
-		req.r.MultipartForm = r.MultipartForm // net/http removes only the files of its own request
-	}()
 	defer req.notePanic(r.Context(), w, sent)
 	ctx := r.Context()
 	if own, ok := sent.(*respwriter.Writer); ok { // otherwise the adapter discards the error
@@ -141,5 +140,43 @@ func (req *request) preventCompression(r *http.Request) {
 	if hasReaders && r.Header["Accept-Encoding"] != nil {
 		r.Header = maps.Clone(r.Header)
 		r.Header.Del("Accept-Encoding")
+	}
+}
+
+// A handledRequest is the handler's copy of a request. Without a guard, outer middleware would see
+// what the handler has added to it.
+type handledRequest struct {
+	r      *http.Request // nil if the handler has not run
+	before http.Header   // r.Header before the handler ran; nil if r shares the original header
+}
+
+func (h *handledRequest) track(original, r *http.Request) {
+	h.r = r
+	if !sameHeader(original.Header, r.Header) {
+		h.before = maps.Clone(r.Header)
+	}
+}
+
+// copyTo passes the handler's changes to the original request, but not those of the guard. It must
+// run after the Sharer has returned, because outer writers can read the original until then.
+func (h *handledRequest) copyTo(original *http.Request) {
+	r := h.r
+	if r == nil {
+		return
+	}
+	if original.Form == nil && r.Form != nil {
+		original.Form = r.Form
+	}
+	if original.PostForm == nil && r.PostForm != nil {
+		original.PostForm = r.PostForm
+	}
+	if original.MultipartForm != r.MultipartForm { // net/http removes only the files of its own request
+		original.MultipartForm = r.MultipartForm
+	}
+	if original.Pattern != r.Pattern { // set by an inner ServeMux
+		original.Pattern = r.Pattern
+	}
+	if h.before != nil {
+		transcript.Diff(h.before, r.Header).Apply(original.Header)
 	}
 }

@@ -69,6 +69,7 @@ type request struct {
 	// runHandler
 	cause    error // reason why the handler did not complete its response; see Claim.End
 	panicked handlerPanic
+	handled  handledRequest
 }
 
 func (g *Guard) newRequest(w http.ResponseWriter, r *http.Request, next http.Handler) request {
