@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/stores"
@@ -116,12 +117,12 @@ func (req *request) waitForKey(ctx context.Context, o lock.Options) (lock.Lease,
 const maxClaimLag = 500 * time.Millisecond
 
 // isRetry reports whether an equal request has a record. With an Idempotency-Key, isRetry looks
-// again after lag.
-func (req *request) isRetry(ctx context.Context, lag time.Duration) bool {
+// again after delay.
+func (req *request) isRetry(ctx context.Context, delay time.Duration) bool {
 	if req.hasRecord() {
 		return true
 	}
-	return req.entry.keyed() && base.Sleep(ctx, lag) && req.hasRecord()
+	return req.entry.keyed() && base.Sleep(ctx, delay) && req.hasRecord()
 }
 
 // readAhead reads a small body before the request waits; see needsReadAhead.
@@ -136,7 +137,7 @@ func worthWaiting(err error, wait time.Duration) bool {
 	if known, ok := base.As[*lock.UnavailableError](err); ok {
 		return known.After <= wait
 	}
-	return errors.Is(err, lock.ErrBusy)
+	return errors.Is(err, lock.ErrBusy) || errors.Is(err, lag.ErrOverloaded)
 }
 
 // callLocker acquires the key from the Locker and the fallback. nextWait is the Wait of the
