@@ -191,7 +191,7 @@ func TestSharedWriterBehavesLikeGinsWriter(t *testing.T) {
 // summarize returns the parts of a response that must not depend on its request.
 func summarize(a sitetest.Answer) []any {
 	header := a.Header.Clone()
-	for _, name := range []string{"Date", middleware.RoleHeader, "X-Own"} {
+	for _, name := range []string{"Date", middleware.RoleHeader, "X-Accel-Buffering", "X-Own"} {
 		header.Del(name)
 	}
 	return []any{a.StatusCode, header, a.ContentLength, a.Text, a.Trailer}

@@ -23,7 +23,7 @@ type claim struct {
 	operation.Claim
 	of     *Recorder
 	entry  middleware.Entry
-	method string
+	r      *http.Request
 	tee    *transcript.Tee
 	memory memlimit.Hold
 	tap    *modelapi.Tap
@@ -42,6 +42,7 @@ func (c *claim) encode(r *record) string {
 func (c *claim) Writer(w http.ResponseWriter) http.ResponseWriter {
 	var teed http.ResponseWriter
 	c.tee, teed = transcript.NewTee(w, c.of.maxResponse, &c.memory, c.entry.Keyed && c.of.detach > 0)
+	c.tee.Request = c.r
 	return c.tap.Wrap(teed, modelapi.ReadAll)
 }
 
@@ -72,7 +73,7 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause error) *record {
 	answer := c.describe(copied.Header, c.bodyForHooks(&copied.Body))
 	saved := c.savedStatus.Load()
-	if c.of.transactional && c.entry.Keyed && saved == nil && cause == nil && answer.Status/100 == 2 && !isRead(c.method) {
+	if c.of.transactional && c.entry.Keyed && saved == nil && cause == nil && answer.Status/100 == 2 && !isRead(c.r.Method) {
 		guard.Report(ctx, notSaved, nil)
 	}
 	switch {
@@ -85,14 +86,14 @@ func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause erro
 	case errors.Is(cause, middleware.ErrNotShared), errors.Is(copied.Err, transcript.ErrHijacked), copied.Head.Status < 200:
 		guard.Report(ctx, responseHidden, nil)
 		return c.tombstone(middleware.OutcomeUnknown)
-	case cause != nil && (errors.Is(cause, middleware.ErrRunFailed) || !copied.Whole(c.method)), copied.Failed, copied.Short(c.method):
+	case cause != nil && (errors.Is(cause, middleware.ErrRunFailed) || !copied.Whole(c.r.Method)), copied.Failed, copied.Short(c.r.Method):
 		return c.tombstone(middleware.CutShort)
 	case !c.of.storable(answer), isEvent(c.entry) && !c.of.hasStorable && answer.Status/100 != 2:
 		return nil
 	case !c.entry.Keyed && (transcript.Personal(copied.Head.Header, copied.Header) || transcript.Private(copied.Header)):
 		guard.Report(ctx, privateResponse, nil)
 		return nil
-	case errors.Is(copied.Err, transcript.ErrTooLong) && !transcript.Bodiless(c.method, copied.Head.Status):
+	case errors.Is(copied.Err, transcript.ErrTooLong) && !transcript.Bodiless(c.r.Method, copied.Head.Status):
 		guard.Report(ctx, responseTooLarge, fmt.Errorf("it has %d bytes, and the limit is %v", copied.Size, c.of.maxResponse))
 		return c.tombstone(middleware.ResponseTooLarge)
 	case !c.complete(ctx, answer):
@@ -178,5 +179,5 @@ func (c *claim) complete(ctx context.Context, answer Response) bool {
 	if f := c.tap.Format(); f.Compressed && f.Framing != modelapi.Opaque {
 		guard.Report(ctx, compressedResponse, nil)
 	}
-	return c.method == http.MethodHead || c.tap.End().Complete
+	return c.r.Method == http.MethodHead || c.tap.End().Complete
 }

@@ -389,6 +389,7 @@ func TestStoredHeaderOmitsTransientHeaders(t *testing.T) {
 	left := []string{
 		"Set-Cookie", "WWW-Authenticate", "Proxy-Authenticate", "Authentication-Info", "Proxy-Authentication-Info",
 		"Access-Control-Allow-Origin", "Access-Control-Allow-Credentials", "Access-Control-Expose-Headers",
+		"RateLimit", "RateLimit-Remaining", "X-RateLimit-Reset", "X-Rate-Limit-Remaining", "Anthropic-RateLimit-Tokens-Remaining",
 		"Date", "Content-Length", "Alt-Svc", "X-Reqlock", "Idempotency-Replayed",
 		"Connection", "Proxy-Connection", "Keep-Alive", "TE", "Transfer-Encoding", "Upgrade",
 	}

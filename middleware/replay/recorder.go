@@ -221,7 +221,7 @@ func (rec *Recorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.
 	if err := rec.replayLegacy(w, r, e); !errors.Is(err, middleware.ErrNoRecord) {
 		return nil, cmp.Or(err, middleware.ErrReplayed)
 	}
-	c := &claim{of: rec, entry: e, method: r.Method, tap: modelapi.TapFrom(r.Context())}
+	c := &claim{of: rec, entry: e, r: r, tap: modelapi.TapFrom(r.Context())}
 	c.Claim = operation.Claim{Ledger: rec.ledger, ID: id(e), Fence: fence, Keep: rec.keep, Repeatable: rec.repeatable}
 	if !e.Keyed {
 		c.Keep, c.Repeatable = rec.unkeyed, true

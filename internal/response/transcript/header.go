@@ -22,7 +22,7 @@ func Diff(before, after http.Header) (c Changes) {
 		was, there := before[name]
 		switch {
 		case there && slices.Equal(was, lines):
-		case len(was) > 0 && len(lines) > len(was) && slices.Equal(was, lines[:len(was)]):
+		case len(was) > 0 && hasPrefix(lines, was):
 			c.added = with(c.added, name, lines[len(was):])
 		default:
 			c.set = with(c.set, name, lines)
@@ -34,6 +34,10 @@ func Diff(before, after http.Header) (c Changes) {
 		}
 	}
 	return c
+}
+
+func hasPrefix(lines, prefix []string) bool {
+	return len(lines) >= len(prefix) && slices.Equal(lines[:len(prefix)], prefix)
 }
 
 func with(h http.Header, name string, lines []string) http.Header {
@@ -176,14 +180,14 @@ func has(lines []string, element string) bool {
 
 var momentary = map[string]bool{
 	"Set-Cookie": true, "Www-Authenticate": true, "Proxy-Authenticate": true, "Authentication-Info": true,
-	"Proxy-Authentication-Info": true, "Ratelimit": true, "Ratelimit-Policy": true, "Date": true, "Content-Length": true, "Alt-Svc": true,
+	"Proxy-Authentication-Info": true, "Date": true, "Content-Length": true, "Alt-Svc": true,
 }
 
 // Momentary reports whether a header is valid only for one response, client or moment.
 func Momentary(name string) bool {
 	name = http.CanonicalHeaderKey(name)
-	return momentary[name] || OfConnection(name) ||
-		strings.HasPrefix(name, "Access-Control-") || strings.HasPrefix(name, "X-Ratelimit-")
+	isRateLimit := strings.Contains(name, "Ratelimit") || strings.Contains(name, "Rate-Limit")
+	return momentary[name] || OfConnection(name) || isRateLimit || strings.HasPrefix(name, "Access-Control-")
 }
 
 // Storable returns the changes that also apply to a later response. It omits the [Momentary]

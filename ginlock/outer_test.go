@@ -1,0 +1,63 @@
+package ginlock_test
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gin-gonic/gin"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/replay"
+)
+
+// keepWriter stores the current writer, as session middleware does.
+func keepWriter(c *gin.Context) { c.Set("writer", c.Writer) }
+
+func keptWriter(c *gin.Context) http.ResponseWriter { return c.MustGet("writer").(http.ResponseWriter) }
+
+func TestHeadersFromBothWritersArrive(t *testing.T) {
+	joins, replays := middleware.WithJoin(join.New(nil)), middleware.WithReplay(replay.New(nil, time.Minute))
+	for name, opts := range map[string][]middleware.Option{"join": {joins}, "replay": {replays}, "both": {joins, replays}} {
+		t.Run(name, func(t *testing.T) {
+			router := gin.New()
+			router.POST("/", keepWriter, ginlock.New(memlock.New(), user, opts...), func(c *gin.Context) {
+				kept := keptWriter(c)
+				for _, w := range []http.ResponseWriter{c.Writer, kept, c.Writer, kept} {
+					w.Header().Add("Set-Cookie", "n="+strings.Repeat("x", c.GetInt("n")))
+					c.Set("n", c.GetInt("n")+1)
+				}
+				kept.Header().Set("X-Last", "kept")
+				kept.Header().Set("X-Removed", "kept")
+				c.Header("X-Seen", c.Writer.Header().Get("X-Last"))
+				c.Header("X-Last", "own")
+				c.Header("X-Removed", "")
+				c.String(http.StatusOK, "ok")
+			})
+			got := send(t, sitetest.Serve(t, router, false), http.MethodPost, sitetest.Set("Idempotency-Key", name))
+			require.NoError(t, got.Err)
+			assert.Equal(t, []string{"n=", "n=x", "n=xx", "n=xxx"}, got.Header["Set-Cookie"])
+			assert.Equal(t, "kept", got.Header.Get("X-Seen"))
+			assert.Equal(t, "own", got.Header.Get("X-Last"))
+			assert.NotContains(t, got.Header, "X-Removed")
+		})
+	}
+}
+
+func TestCookieFromAKeptWriterIsNotShared(t *testing.T) {
+	g, router := newGate(), gin.New()
+	router.POST("/", keepWriter, joining(), g.pass, func(c *gin.Context) {
+		keptWriter(c).Header().Add("Set-Cookie", "session="+c.GetHeader("X-Request-Id"))
+		c.String(http.StatusOK, "welcome")
+	})
+	answers := sendTogether(t, sitetest.Serve(t, router, false), g, 2, http.MethodPost)
+	assert.Equal(t, "session=0", answers[0].Header.Get("Set-Cookie"))
+	assert.Equal(t, "session=1", answers[1].Header.Get("Set-Cookie"))
+}
