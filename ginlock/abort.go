@@ -1,11 +1,66 @@
 package ginlock
 
 import (
+	"context"
 	"net"
 	"net/http"
 
 	"github.com/gin-gonic/gin"
+
+	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/middleware/lock"
 )
+
+// QuietAborts returns middleware that keeps an aborted response out of the crash log. Put it
+// directly after your recovery middleware:
+//
+//	router.Use(gin.Logger(), gin.Recovery(), ginlock.QuietAborts())
+//
+// A guard aborts a partial response by panicking with [http.ErrAbortHandler], as a reverse proxy
+// does. QuietAborts ends such a request on any route. The client sees a broken response, and outer
+// middleware sees no panic. If no header was written, outer middleware finds the status 500.
+//
+// The panic continues if a ResponseWriter wrapper hides the client's connection, or if QuietAborts
+// is inside a guard. Any other panic also continues, with its stack.
+func QuietAborts() gin.HandlerFunc {
+	return func(c *gin.Context) {
+		if !insideGuard(c) {
+			defer endAbort(c, c.Writer)
+		}
+		c.Next()
+	}
+}
+
+// insideGuard reports whether a guard must see the panic, so that it does not record a partial
+// response. After router.HandleContext, endForward has already noted the panic.
+func insideGuard(c *gin.Context) bool {
+	ctx := c.Request.Context()
+	if _, held := lock.From(ctx); !held {
+		return false
+	}
+	outer, ok := ctx.Value(handlersKey{c}).(*handlers)
+	chain, index, _ := position(c)
+	return !ok || !outer.restartedAt(chain, index)
+}
+
+// endAbort must be deferred. w is the writer from before the later handlers.
+func endAbort(c *gin.Context, w gin.ResponseWriter) {
+	p := recover()
+	if p == nil {
+		return
+	}
+	// A cancelled context skips the pause before the abort of a stream. A guard has already paused.
+	ctx, cancel := context.WithCancel(c.Request.Context())
+	cancel()
+	if p != http.ErrAbortHandler || !respwriter.Abort(w, c.Request.WithContext(ctx)) {
+		panic(p)
+	}
+	c.Writer = w
+	if !w.Written() {
+		c.Status(http.StatusInternalServerError)
+	}
+	c.Abort()
+}
 
 // hideHeadersOnAbort must be deferred. During a panic with [http.ErrAbortHandler], it replaces
 // c.Request with a copy that has no headers, because gin.Recovery logs the headers of an

@@ -58,9 +58,14 @@ func (w warning) Bypass(problems *degrade.Reporter) {
 // and has replaced a writer that the outer guard needs. A compressor that has started again keeps
 // the response, because it would corrupt any other one.
 func (h *handlers) forwarded(outer *handlers) bool {
-	restarted := h.chain != outer.chain || h.index <= outer.index
 	compressed := h.c.Request.Header["Accept-Encoding"] != nil && h.c.Writer.Header()["Content-Encoding"] != nil
-	return restarted && outer.shared != nil && !compressed
+	return outer.restartedAt(h.chain, h.index) && outer.shared != nil && !compressed
+}
+
+// restartedAt reports whether a handler inside the guard can have reached the position only
+// through router.HandleContext.
+func (h *handlers) restartedAt(chain uintptr, index int) bool {
+	return chain != h.chain || index <= h.index
 }
 
 // endForward must be deferred. It passes the header through all guards, because HandleContext
@@ -72,6 +77,9 @@ func (w *writer) endForward(c *gin.Context) {
 		w.end(w.panicked || len(c.Errors) > 0)
 		w.client.mu.Lock()
 		w.client.paused = true
+		if w.outer == nil && w.begun && !w.discarded {
+			w.client.WriteHeaderNow() // Otherwise gin adds its own body to a 404 that the guard has buffered.
+		}
 	}
 	if p != nil {
 		panic(p)

@@ -24,12 +24,14 @@
 // because c is never cancelled unless the engine has ContextWithFallback. [lock.From],
 // quota.From and replay.Save accept both. c.Stream ends when the guard stops the handler.
 //
-// After an aborted response, outer middleware finds no headers in c.Request, because
-// [gin.Recovery] would log them.
+// Afterwards, outer middleware finds the handlers' changes in c.Request, such as the parsed form
+// and context values, but no lease. After an aborted response it finds no headers there, because
+// [gin.Recovery] would log them. [QuietAborts] keeps such a response out of the crash log.
 //
-// The guard replaces c.Writer. Handlers MUST use the current c.Writer, and not one that
-// outer middleware has saved. With [middleware.WithJoin], they MUST call c.Copy only before
-// their first write, because another goroutine then uses gin's own writer.
+// The guard replaces c.Writer. Handlers MUST write the status and the body to the current
+// c.Writer. A writer that outer middleware has saved, as for a session, can still set headers.
+// With [middleware.WithJoin], handlers MUST use that writer and call c.Copy only before their
+// first write, because another goroutine then uses gin's own writer.
 //
 // # Shared responses
 //

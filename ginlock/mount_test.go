@@ -196,3 +196,25 @@ func TestForwardedPanicIsNotReplayed(t *testing.T) {
 		}, 5*time.Second, 10*time.Millisecond, "after %q", text)
 	}
 }
+
+func TestForwardedNotFoundKeepsItsBody(t *testing.T) {
+	notFound := func(c *gin.Context) { c.String(http.StatusNotFound, "no such order") }
+	for name, mount := range map[string]func(router *gin.Engine, guard gin.HandlerFunc){
+		"Use": func(router *gin.Engine, guard gin.HandlerFunc) {
+			router.Use(guard).POST("/", forwardTo(router, "/unknown"))
+			router.NoRoute(notFound)
+		},
+		"NoRoute": func(router *gin.Engine, guard gin.HandlerFunc) {
+			router.POST("/", guard, forwardTo(router, "/unknown"))
+			router.NoRoute(guard, notFound)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			router := gin.New()
+			mount(router, joining())
+			got := send(t, sitetest.Serve(t, router, false), http.MethodPost)
+			assert.Equal(t, http.StatusNotFound, got.StatusCode)
+			assert.Equal(t, "no such order", got.Text)
+		})
+	}
+}

@@ -1,0 +1,98 @@
+package ginlock_test
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/gin-gonic/gin"
+	"github.com/stretchr/testify/assert"
+
+	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/replay"
+)
+
+func TestQuietAbortsBreaksTheResponseWithoutAPanic(t *testing.T) {
+	for _, protocol := range protocols {
+		for name, guard := range map[string]gin.HandlerFunc{"no guard": func(*gin.Context) {}, "guard": joining()} {
+			for _, text := range []string{"", "half"} {
+				t.Run(protocol.name+"/"+name+"/"+text, func(t *testing.T) {
+					panics, router := make(chan any, 1), gin.New()
+					router.Use(reportPanic(panics), ginlock.QuietAborts())
+					router.POST("/", guard, func(c *gin.Context) {
+						if text != "" {
+							c.String(http.StatusOK, text)
+							c.Writer.Flush()
+						}
+						panic(http.ErrAbortHandler)
+					}, func(*gin.Context) { t.Error("a later handler ran") })
+					assert.Error(t, send(t, sitetest.Serve(t, router, protocol.http2), http.MethodPost).Err)
+					assert.Nil(t, receive(t, panics, "the end of the request"))
+				})
+			}
+		}
+	}
+}
+
+// reportPanic is a recovery middleware. It sends the value of the panic, or nil.
+func reportPanic(panics chan<- any) gin.HandlerFunc {
+	return func(c *gin.Context) {
+		defer func() { panics <- recover() }()
+		c.Next()
+	}
+}
+
+func TestQuietAbortsPassesOtherPanicsOn(t *testing.T) {
+	var log strings.Builder
+	router := gin.New()
+	router.Use(gin.RecoveryWithWriter(&log), ginlock.QuietAborts())
+	router.POST("/", crash)
+	router.ServeHTTP(httptest.NewRecorder(), request(t, http.MethodPost, "/", ""))
+	assert.Contains(t, log.String(), "crash: ")
+}
+
+func crash(*gin.Context) { panic("broken") }
+
+func TestQuietAbortsNeedsTheConnection(t *testing.T) {
+	router := gin.New()
+	router.POST("/", ginlock.QuietAborts(), func(*gin.Context) { panic(http.ErrAbortHandler) })
+	assert.PanicsWithValue(t, http.ErrAbortHandler, func() {
+		router.ServeHTTP(httptest.NewRecorder(), request(t, http.MethodPost, "/", ""))
+	})
+}
+
+func TestQuietAbortsHidesNoPanicFromAGuard(t *testing.T) {
+	half := func(c *gin.Context) {
+		c.String(http.StatusOK, "half")
+		panic(http.ErrAbortHandler)
+	}
+	for name, mount := range map[string]func(router *gin.Engine, guard gin.HandlerFunc){
+		"inside the guard": func(router *gin.Engine, guard gin.HandlerFunc) {
+			router.Use(ginlock.QuietAborts(), guard).POST("/", ginlock.QuietAborts(), half)
+		},
+		"forwarded": func(router *gin.Engine, guard gin.HandlerFunc) {
+			router.Use(ginlock.QuietAborts(), guard).POST("/", forwardTo(router, "/new")).POST("/new", half)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var recovered atomic.Bool
+			done, router := make(chan struct{}, 2), gin.New()
+			router.Use(gin.CustomRecovery(func(*gin.Context, any) { recovered.Store(true) }))
+			mount(router, ginlock.New(memlock.New(), user, middleware.WithReplay(replay.New(nil, time.Minute))))
+			srv := sitetest.Serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				router.ServeHTTP(w, r)
+				done <- struct{}{}
+			}), true)
+			assert.Error(t, send(t, srv, http.MethodPost, sitetest.Set("Idempotency-Key", "k")).Err)
+			receive(t, done, "the end of the request")
+			assert.Contains(t, send(t, srv, http.MethodPost, sitetest.Set("Idempotency-Key", "k")).Text, string(middleware.CutShort))
+			assert.False(t, recovered.Load())
+		})
+	}
+}
