@@ -39,8 +39,7 @@ func Wrap(g *middleware.Guard) gin.HandlerFunc {
 		next := &handlers{c: c, chain: chain, index: index}
 		next.request = newRequest(context.WithValue(request.Context(), handlersKey{c}, next), c)
 		defer func() {
-			c.Writer, c.Request, next.c = writer, request, nil
-			request.MultipartForm = next.request.MultipartForm // so that net/http removes its files
+			c.Writer, c.Request, next.c = writer, next.requestAfter(request), nil
 		}()
 		if outer, ok := request.Context().Value(handlersKey{c}).(*handlers); ok && outer.c != nil {
 			outer.hasInner, next.shared = true, outer.shared
@@ -50,9 +49,10 @@ func Wrap(g *middleware.Guard) gin.HandlerFunc {
 			}
 		}
 		if bypassed, catchAll := next.bypassed(); bypassed {
-			c.Request = next.request
+			next.setRequest(next.request)
 			c.Next()
-			if !next.hasInner && (c.Writer.Status() < http.StatusBadRequest || catchAll && !c.IsAborted()) {
+			served := c.Writer.Status() < http.StatusBadRequest || (catchAll && !c.IsAborted())
+			if served && !next.hasInner {
 				g.Serve(c.Writer, next.request, noRoute)
 			}
 			return
@@ -100,7 +100,8 @@ type handlers struct {
 	c          *gin.Context // nil after the guard has returned, because gin reuses it
 	chain      uintptr      // with index, the position of the guard
 	index      int
-	request    *http.Request
+	request    *http.Request // the request that the guard receives
+	given      givenRequest
 	client     client
 	shared     *writer // writer of the innermost guard that reads the response, or nil
 	stoppable  stoppableWriter
@@ -120,7 +121,7 @@ var (
 )
 
 func (h *handlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	h.c.Request = r
+	h.setRequest(r)
 	if w == http.ResponseWriter(&h.client) { // The Guard has not wrapped the writer.
 		own := h.client.ResponseWriter
 		h.c.Writer = own

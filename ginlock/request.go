@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"reflect"
 	"strconv"
@@ -43,6 +44,7 @@ func newRequest(ctx context.Context, c *gin.Context) *http.Request {
 		// A shallow copy would share its path values with the outer router's request.
 		// The Pattern stays, because it can be part of a key.
 		r = c.Request.Clone(context.WithValue(ctx, ginctx.RouteKey{}, c.FullPath()))
+		r.Header, r.URL = c.Request.Header, c.Request.URL
 	}
 	for _, p := range c.Params {
 		if r.PathValue(p.Key) != p.Value { // An outer guard may have set the value.
@@ -50,6 +52,75 @@ func newRequest(ctx context.Context, c *gin.Context) *http.Request {
 		}
 	}
 	return r
+}
+
+// A givenRequest has the parts of the handlers' request that can belong to the guard. The zero value
+// means that the handlers have not run.
+type givenRequest struct {
+	request *http.Request
+	ctx     context.Context
+	header  http.Header
+	body    io.ReadCloser
+}
+
+// setRequest passes r to the later handlers.
+func (h *handlers) setRequest(r *http.Request) {
+	h.c.Request, h.given = r, givenRequest{r, r.Context(), r.Header, r.Body}
+}
+
+// requestAfter returns the request for outer middleware. It has the changes of the later handlers,
+// but not those of the guard. original is the request from before the guard.
+func (h *handlers) requestAfter(original *http.Request) *http.Request {
+	// net/http removes only the uploaded files of its own request.
+	original.Form, original.PostForm, original.MultipartForm = h.request.Form, h.request.PostForm, h.request.MultipartForm
+	if h.given.ctx == nil {
+		return original
+	}
+	last, ctx := h.c.Request, original.Context()
+	newContext, newBody := !same(last.Context(), h.given.ctx), !same(last.Body, h.given.body)
+	if last == h.given.request && !newContext && !newBody && !rewritten(last, original) {
+		return original
+	}
+	if newContext {
+		ctx = &valuesAdded{Context: ctx, given: h.given.ctx, last: context.WithoutCancel(last.Context())}
+	}
+	r := last.WithContext(ctx)
+	r.Pattern = original.Pattern
+	if same(r.Header, h.given.header) { // The guard has copied the handlers' changes.
+		r.Header = original.Header
+	}
+	if !newBody {
+		r.Body, r.ContentLength, r.GetBody = original.Body, original.ContentLength, original.GetBody
+	}
+	return r
+}
+
+// rewritten reports whether a and b differ in a field that middleware changes in place, for
+// example behind a proxy.
+func rewritten(a, b *http.Request) bool {
+	return a.RemoteAddr != b.RemoteAddr || a.Host != b.Host || a.Method != b.Method || a.URL != b.URL
+}
+
+// valuesAdded is the context from before the guard, with the values that the handlers have added.
+type valuesAdded struct {
+	context.Context
+	given context.Context // the context that the handlers received
+	last  context.Context // its descendant that they left in gin's Context
+}
+
+func (c *valuesAdded) Value(key any) any {
+	if value := c.last.Value(key); value != nil && !same(value, c.given.Value(key)) {
+		return value
+	}
+	return c.Context.Value(key)
+}
+
+// same is like ==, but also accepts values that are not comparable.
+func same(a, b any) bool {
+	if reflect.ValueOf(a).Comparable() {
+		return a == b
+	}
+	return reflect.DeepEqual(a, b)
 }
 
 // Value returns a key function for the value that an earlier handler stored with
@@ -86,7 +157,7 @@ var errNotGin = errors.New("the request does not come from ginlock")
 // keyText converts v to a key, and reports whether its type is supported. nil becomes "".
 func keyText(v any) (text string, ok bool) {
 	rv := reflect.ValueOf(v)
-	if v == nil || rv.Kind() == reflect.Pointer && rv.IsNil() {
+	if v == nil || (rv.Kind() == reflect.Pointer && rv.IsNil()) {
 		return "", true
 	}
 	if s, ok := v.(fmt.Stringer); ok {
