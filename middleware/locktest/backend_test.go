@@ -158,7 +158,7 @@ func (b *backend) lose(key string) {
 }
 
 // workIsLocal is allowed if the Fixture sets LocalWork.
-const workIsLocal = "work is compared in its process only"
+const workIsLocal = "Work is compared only within a process"
 
 // An intent describes a call with Work or Interrupt to the backend.
 type intent struct {

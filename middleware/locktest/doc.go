@@ -13,6 +13,9 @@
 // other processes, cannot lose a lease or has no backend, leave those fields of the [Fixture]
 // empty. Run then omits the cases that need them.
 //
+// In those names, an interrupting call is an Acquire with Options.Interrupt. The cases that call
+// Fixture.Break have "outage" in their names.
+//
 // Run the test with -race, because some cases deliberately share unsynchronized variables
 // between the holders of a key. A Locker must order memory like a mutex: everything that a
 // holder does before Release happens before the next Acquire of that key returns.

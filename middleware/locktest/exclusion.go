@@ -25,9 +25,9 @@ func contend(t *testing.T, lockers []lock.Locker, keys []string, workers, rounds
 		wg.Go(func() {
 			for r := range rounds {
 				k := (w + r) % len(keys)
-				o := lock.Options{TTL: longTTL, Wait: 3 * patience, MaxQueue: workers}
+				o := lock.Options{TTL: longTTL, Wait: 3 * eventTimeout, MaxQueue: workers}
 				if r%2 == 1 {
-					o.Work = fmt.Sprint("of worker ", w)
+					o.Work = fmt.Sprint("worker ", w)
 				}
 				lease, err := lockers[w%len(lockers)].Acquire(t.Context(), keys[k], o)
 				if !assert.NoError(t, err) {
@@ -58,9 +58,9 @@ func overlap(t *testing.T, lockers ...lock.Locker) {
 	cells := make([]guarded, len(keys))
 	contend(t, lockers, keys, workers, rounds, func(key int, lease lock.Lease) {
 		c := &cells[key]
-		assert.False(t, c.inside, "two hold the key at once")
+		assert.False(t, c.inside, "two callers hold the key concurrently")
 		if c.last != nil {
-			assert.Error(t, c.last.Context().Err(), "the context of the holder before has not ended")
+			assert.Error(t, c.last.Context().Err(), "the context of the previous holder is not cancelled")
 		}
 		c.inside, c.last = true, lease
 		count := c.count
@@ -72,7 +72,7 @@ func overlap(t *testing.T, lockers ...lock.Locker) {
 	for _, c := range cells {
 		total += c.count
 	}
-	require.Equal(t, workers*rounds, total, "updates were lost: two held a key at once")
+	require.Equal(t, workers*rounds, total, "updates were lost, because two callers held a key concurrently")
 }
 
 func keysAreIndependent(t *testing.T, f Fixture) {
@@ -80,7 +80,7 @@ func keysAreIndependent(t *testing.T, f Fixture) {
 	waiter := enqueue(t.Context(), t, f.Locker, "held", 1)
 	requireFree(t, f.Locker, "other")
 	release(t, held)
-	release(t, awaitLease(t, waiter, patience, "the waiter's turn"))
+	release(t, awaitLease(t, waiter, eventTimeout, "the waiter's lease"))
 }
 
 func outlivesTTL(t *testing.T, f Fixture) { outlives(t, f, f.Locker, f.Locker) }
@@ -121,7 +121,7 @@ func thousandsOfKeys(t *testing.T, f Fixture) {
 		leases[i], err = try(i)
 		assert.NoError(t, err)
 	})
-	require.False(t, t.Failed(), "all keys are held at once")
+	require.False(t, t.Failed(), "all keys must be held concurrently")
 	each(func(i int) {
 		_, err := try(i)
 		assert.ErrorIs(t, err, lock.ErrBusy)
@@ -129,7 +129,7 @@ func thousandsOfKeys(t *testing.T, f Fixture) {
 	each(func(i int) { assert.NoError(t, leases[i].Release(t.Context())) })
 	each(func(i int) {
 		lease, err := try(i)
-		if assert.NoError(t, err, "all keys are free again") {
+		if assert.NoError(t, err, "all keys must be free again") {
 			assert.NoError(t, lease.Release(t.Context()))
 		}
 	})
@@ -148,8 +148,8 @@ func anyBytes(t *testing.T, f Fixture) {
 	leases := make([]lock.Lease, len(keys))
 	for i, key := range keys {
 		lease, err := f.Locker.Acquire(t.Context(), key, lock.Options{TTL: longTTL})
-		require.NoErrorf(t, err, "%.20q shares a lock with a key before it", key)
-		require.True(t, lease.Key() == key, "Key is the key as given")
+		require.NoErrorf(t, err, "%.20q shares a lock with an earlier key", key)
+		require.True(t, lease.Key() == key, "Key must return the argument of Acquire")
 		leases[i] = lease
 	}
 	for i, key := range keys {
@@ -160,7 +160,7 @@ func anyBytes(t *testing.T, f Fixture) {
 }
 
 func emptyKey(t *testing.T, f Fixture) {
-	for _, wait := range []time.Duration{0, patience} {
+	for _, wait := range []time.Duration{0, eventTimeout} {
 		lease, err := f.Locker.Acquire(t.Context(), "", lock.Options{Wait: wait})
 		requireDenied(t, lease, err, nil)
 	}
@@ -200,19 +200,19 @@ func (f *fences) check(t *testing.T, lease lock.Lease) {
 	switch {
 	case !f.seen:
 	case f.last == 0:
-		assert.Zero(t, fence, "a fence after none")
+		assert.Zero(t, fence, "a Locker that has returned the fence 0 must always return 0")
 	default:
-		assert.Greater(t, fence, f.last, "a fence that does not rise")
+		assert.Greater(t, fence, f.last, "the fence has not increased")
 	}
 	assert.Less(t, fence, uint64(1)<<53)
 	f.seen, f.last = true, fence
 }
 
-func fencesRise(t *testing.T, f Fixture) { rise(t, f.Locker) }
+func fencesIncrease(t *testing.T, f Fixture) { checkFences(t, f.Locker) }
 
-func fencesRisePeer(t *testing.T, f Fixture) { rise(t, f.Locker, f.Peer) }
+func fencesIncreasePeer(t *testing.T, f Fixture) { checkFences(t, f.Locker, f.Peer) }
 
-func rise(t *testing.T, lockers ...lock.Locker) {
+func checkFences(t *testing.T, lockers ...lock.Locker) {
 	keys := []string{"a", "b"}
 	seen := make([]fences, len(keys))
 	for i := range 20 { // without contention
@@ -225,7 +225,7 @@ func rise(t *testing.T, lockers ...lock.Locker) {
 	contend(t, lockers, keys, 8, 20, func(key int, lease lock.Lease) { seen[key].check(t, lease) })
 }
 
-func fencesRiseAfterLoss(t *testing.T, f Fixture) {
+func fencesIncreaseAfterLoss(t *testing.T, f Fixture) {
 	var seen fences
 	for range 5 {
 		for _, l := range f.lockers() {

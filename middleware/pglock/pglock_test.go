@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/rand"
 	"net/url"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -151,7 +150,7 @@ func testConformance(t *testing.T, database func(testing.TB) string) {
 		direct := migrated(t, url, schema)
 		pool, proxy := proxied(t, url)
 		timeout := longTimeout
-		if strings.Contains(t.Name(), "backend") && strings.Contains(t.Name(), "away") {
+		if guardtest.BreaksBackend(t) {
 			timeout = defaultTimeout // these cases expect an error within a second
 		}
 		l, peer := open(t, pool, schema, timeout), open(t, direct, schema)

@@ -34,7 +34,7 @@ func conformance(t *testing.T, poolSize int, opts ...redislock.Option) {
 	guardtest.Conformance(t, func(t *testing.T) locktest.Fixture {
 		b := startBackend(t)
 		l := open(t, dialPool(t, b.proxy.Addr(), poolSize), append(slices.Clip(opts), conformanceTimeout(t))...)
-		if breaksBackend(t) { // Otherwise Heal can cut a background dial, which starts another outage.
+		if guardtest.BreaksBackend(t) { // Otherwise Heal can cut a background dial, which starts another outage.
 			release(t, acquire(t, l, "warm", lock.Options{}))
 			awaitWarm(t, 1, b.Server)
 		}
@@ -50,11 +50,8 @@ func conformance(t *testing.T, poolSize int, opts ...redislock.Option) {
 	})
 }
 
-// breaksBackend reports whether t is a case of locktest that calls Break.
-func breaksBackend(t *testing.T) bool { return strings.Contains(t.Name(), "_away") }
-
 func conformanceTimeout(t *testing.T) redislock.Option {
-	if breaksBackend(t) {
+	if guardtest.BreaksBackend(t) {
 		return defaultTimeout
 	}
 	return longTimeout

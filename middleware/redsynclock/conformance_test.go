@@ -2,7 +2,6 @@ package redsynclock_test
 
 import (
 	"crypto/rand"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -18,7 +17,7 @@ func TestConformance(t *testing.T) { testMasters(t, 1) }
 
 // timeoutOfCase returns the default for the cases that expect an error within a second.
 func timeoutOfCase(t *testing.T) redsynclock.Option {
-	if strings.Contains(t.Name(), "backend") && strings.Contains(t.Name(), "away") {
+	if guardtest.BreaksBackend(t) {
 		return defaultTimeout
 	}
 	return longTimeout

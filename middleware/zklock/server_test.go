@@ -39,11 +39,11 @@ func TestConformance(t *testing.T) {
 	}
 	guardtest.Conformance(t, func(t *testing.T) locktest.Fixture {
 		s, timeout := newSite(t, srv), shortSession
-		if path.Base(t.Name()) == "thousands_of_keys" {
+		if guardtest.HoldsManyKeys(t) {
 			timeout = patience // the case saturates the CPU, so it asks for a long TTL
 		}
 		callTimeout := longTimeout
-		if strings.Contains(t.Name(), "backend") && strings.Contains(t.Name(), "away") {
+		if guardtest.BreaksBackend(t) {
 			callTimeout = defaultTimeout // these cases expect an error within a second
 		}
 		return locktest.Fixture{

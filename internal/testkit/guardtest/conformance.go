@@ -2,6 +2,7 @@ package guardtest
 
 import (
 	"path"
+	"strings"
 	"testing"
 
 	"github.com/reqlock/reqlock/internal/testkit"
@@ -17,10 +18,17 @@ func Conformance(t *testing.T, open func(*testing.T) locktest.Fixture) {
 		return
 	}
 	locktest.Run(t, func(sub *testing.T) locktest.Fixture {
-		name := path.Base(sub.Name())
-		if sub != t && name != "nothing_is_left_running" && name != "thousands_of_keys" {
+		if sub != t && path.Base(sub.Name()) != "no_goroutine_leaks" && !HoldsManyKeys(sub) {
 			sub.Parallel()
 		}
 		return open(sub)
 	})
+}
+
+// BreaksBackend reports whether t is a case of locktest that calls Break.
+func BreaksBackend(t *testing.T) bool { return strings.Contains(path.Base(t.Name()), "outage") }
+
+// HoldsManyKeys reports whether t is the case of locktest that holds thousands of keys.
+func HoldsManyKeys(t *testing.T) bool {
+	return strings.HasPrefix(path.Base(t.Name()), "thousands_of_keys")
 }
