@@ -255,6 +255,7 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 		Accept:     run.accept,
 		Refused:    run.refuse,
 	})
+	recorder.Request = r
 	cause := middleware.ErrRunFailed // unless lead returns
 	defer func() {
 		if _, ok := v.same(err); ok {
