@@ -22,7 +22,7 @@ type lockFunc func(key string) error
 // compare runs a benchmark with plain redsync and with a Locker.
 func compare(b *testing.B, run func(*testing.B, lockFunc)) {
 	clients := dial(b, redistest.Start(b).Addr())
-	rs, l := redsync.New(goredis.NewPool(clients[0])), open(b, clients, defaultTimeout)
+	rs, l := redsync.New(goredis.NewPool(clients[0])), open(b, clients)
 	b.Run("redsync", func(b *testing.B) {
 		run(b, func(key string) error {
 			mutex := rs.NewMutex(key)

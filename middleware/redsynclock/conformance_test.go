@@ -15,14 +15,6 @@ import (
 
 func TestConformance(t *testing.T) { testMasters(t, 1) }
 
-// timeoutOfCase returns the default for the cases that expect an error within a second.
-func timeoutOfCase(t *testing.T) redsynclock.Option {
-	if guardtest.BreaksBackend(t) {
-		return defaultTimeout
-	}
-	return longTimeout
-}
-
 // testMasters runs the conformance suite on n independent servers.
 func testMasters(t *testing.T, n int) {
 	if testkit.Isolate(t) {
@@ -43,7 +35,7 @@ func testMasters(t *testing.T, n int) {
 		}
 		prefix := rand.Text()
 		return locktest.Fixture{
-			Locker:    open(t, dial(t, proxied...), timeoutOfCase(t), redsynclock.WithPrefix(prefix)),
+			Locker:    open(t, dial(t, proxied...), redsynclock.WithPrefix(prefix)),
 			Peer:      open(t, dial(t, direct...), redsynclock.WithPrefix(prefix)),
 			LocalWork: true,
 			Lose: func(key string) {

@@ -19,24 +19,77 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-func TestSilentConnectionsFailOneRequestAtMost(t *testing.T) {
-	t.Parallel()
+// openWithConnections returns a Locker that has n connections through a proxy. Its later
+// connections bypass the proxy, so a fault of the proxy hits only the open ones.
+func openWithConnections(t *testing.T, n int64, opts ...redsynclock.Option) (*redsynclock.Locker, *redistest.Server, *redistest.Proxy) {
 	srv := redistest.Start(t)
 	proxy := redistest.NewProxy(t, srv.Addr())
+	proxy.Delay(5 * time.Millisecond)
+	var dials atomic.Int64
 	var bypass atomic.Bool
-	l := open(t, dialWith(t, &redis.Options{Addr: proxy.Addr(), Dialer: func(ctx context.Context, network, addr string) (net.Conn, error) {
-		if bypass.Load() {
-			addr = srv.Addr()
+	defer bypass.Store(true)
+	l := open(t, dialWith(t, &redis.Options{Addr: srv.Addr(), Dialer: func(ctx context.Context, network, addr string) (net.Conn, error) {
+		dials.Add(1)
+		if !bypass.Load() {
+			addr = proxy.Addr()
 		}
 		return new(net.Dialer).DialContext(ctx, network, addr)
-	}}), redsynclock.WithTimeout(1500*time.Millisecond))
-	proxy.Delay(5 * time.Millisecond)
-	concurrently(40, func(i int) { assert.NoError(t, lockOnce(t, l, strconv.Itoa(i))) })
+	}}), opts...)
+	for start := time.Now(); dials.Load() < n; {
+		require.Less(t, time.Since(start), patience, "the Locker must open more connections")
+		concurrently(int(n), func(i int) {
+			time.Sleep(time.Duration(i) * time.Millisecond)
+			assert.NoError(t, lockOnce(t, l, strconv.Itoa(i)))
+		})
+	}
+	return l, srv, proxy
+}
+
+func TestCallDoesNotWaitForAnEarlierRoundTrip(t *testing.T) {
+	t.Parallel()
+	l, srv, proxy := openWithConnections(t, 1, redsynclock.WithTimeout(time.Hour))
+	proxy.DropReplies(true)
+	first := make(chan error, 1)
+	go func() { first <- lockOnce(t, l, "first") }()
+	require.Eventually(t, func() bool { return len(srv.Keys(prefix+"first")) == 1 }, patience, time.Millisecond)
+
+	go func() { assert.NoError(t, lockOnce(t, l, "second")); proxy.CutAll() }()
+	select {
+	case err := <-first:
+		require.NoError(t, err)
+	case <-time.After(patience):
+		require.Fail(t, "the second call waits for the reply to the first")
+	}
+}
+
+func TestAcquireThatArrivesAfterItsReleaseLeavesNoKey(t *testing.T) {
+	t.Parallel()
+	l, srv, proxy := openWithConnections(t, 1)
+	scripts := func() int64 { return srv.Commands("evalsha")["evalsha"] }
+	before := scripts()
+	proxy.Hold(true)
+	require.ErrorIs(t, lockOnce(t, l, "key"), lock.ErrUnavailable)
+	require.Eventually(t, func() bool { return scripts() >= before+2 }, patience, time.Millisecond, "both clean-ups arrive")
+
+	proxy.Hold(false)
+	require.Eventually(t, func() bool { return len(srv.Keys("*key}:reqlock-fence")) == 1 }, patience, time.Millisecond, "the acquire arrives")
+	hold(t, open(t, dial(t, srv.Addr())), "key")
+}
+
+func TestClosedConnectionsFailNoRequest(t *testing.T) {
+	t.Parallel()
+	l, _, proxy := openWithConnections(t, 6)
+	proxy.CutAll()
+	require.NoError(t, lockOnce(t, l, "key"))
+}
+
+func TestSilentConnectionsFailOneRequestAtMost(t *testing.T) {
+	t.Parallel()
+	l, _, proxy := openWithConnections(t, 6)
 	const ttl = 4 * time.Second
 	lease, err := l.Acquire(t.Context(), "running", lock.Options{TTL: ttl})
 	require.NoError(t, err)
 
-	bypass.Store(true)
 	proxy.BlackHole(true)
 	end := time.Now().Add(ttl)
 	_ = lockOnce(t, l, "key")
@@ -56,8 +109,8 @@ func TestSlowLoginOutlastsTheFirstRequest(t *testing.T) {
 		base.SleepOrWake(ctx, 700*time.Millisecond, t.Context().Done()) // an abandoned login must not outlast the test
 		return "app", "secret", ctx.Err()
 	}})
-	holdAfterOutage(t, open(t, clients, defaultTimeout), "plain")
-	holdAfterOutage(t, open(t, []redis.UniversalClient{wrapper{clients[0]}}, defaultTimeout), "wrapped")
+	holdAfterOutage(t, open(t, clients), "plain")
+	holdAfterOutage(t, open(t, []redis.UniversalClient{wrapper{clients[0]}}), "wrapped")
 }
 
 func TestWrongPasswordCausesFewDials(t *testing.T) {
@@ -79,7 +132,7 @@ func TestClosedPortIsNamedAsTheCause(t *testing.T) {
 	srv := redistest.Start(t)
 	srv.Kill()
 	var events guardtest.Events
-	l := open(t, dial(t, srv.Addr()), defaultTimeout, redsynclock.WithObserver(events.Observe))
+	l := open(t, dial(t, srv.Addr()), redsynclock.WithObserver(events.Observe))
 	require.ErrorIs(t, lockOnce(t, l, "key"), lock.ErrUnavailable)
 	assert.ErrorContains(t, guardtest.Of[lock.BackendFailed](&events)[0].Err, "connection refused")
 }
@@ -133,4 +186,15 @@ func TestUnsafeSetUpIsReportedOnce(t *testing.T) {
 			assert.ErrorContains(t, warnings[0].Err, want)
 		}
 	}
+}
+
+func TestUnreadableHooksAreReported(t *testing.T) {
+	t.Parallel()
+	clients := dial(t, redistest.Start(t).Addr())
+	var events guardtest.Events
+	restore := redistest.HideHooks(clients[0].(*redis.Client))
+	l := open(t, clients, redsynclock.WithObserver(events.Observe))
+	restore()
+	require.NoError(t, lockOnce(t, l, "key"))
+	require.ErrorContains(t, guardtest.Await[lock.Degraded](t, &events).Err, "redsynclock: the hooks of go-redis")
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log"
-	"time"
 
 	"github.com/alicebob/miniredis/v2"
 	"github.com/redis/go-redis/v9"
@@ -26,7 +25,7 @@ func ExampleNew() {
 	defer rdb.Close()
 
 	open := func() *redsynclock.Locker {
-		locks, err := redsynclock.New(rdb, redsynclock.WithTimeout(5*time.Second))
+		locks, err := redsynclock.New(rdb)
 		if err != nil {
 			log.Fatal(err)
 		}

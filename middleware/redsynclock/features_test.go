@@ -46,9 +46,9 @@ func newPod(t *testing.T, servers []*redistest.Server, feature func(store *redis
 	var store *redislock.Locker
 	var err error
 	if len(clients) == 1 {
-		store, err = redislock.New(clients[0], redislock.WithTimeout(patience))
+		store, err = redislock.New(clients[0])
 	} else {
-		store, err = redislock.NewQuorum(clients, redislock.WithTimeout(patience))
+		store, err = redislock.NewQuorum(clients)
 	}
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = store.Close() })

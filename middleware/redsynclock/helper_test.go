@@ -21,9 +21,6 @@ const (
 	prefix   = "reqlock:mutex:"
 )
 
-// Tests use longTimeout unless they wait for a timeout, so a busy machine is not an outage.
-var longTimeout, defaultTimeout = redsynclock.WithTimeout(patience), redsynclock.WithTimeout(redsynclock.DefaultTimeout)
-
 func TestMain(m *testing.M) {
 	logging.Disable()
 	// After failed dials, go-redis sleeps for a second before it notices Close.
@@ -49,7 +46,7 @@ func dialWith(t testing.TB, o *redis.Options) []redis.UniversalClient {
 // open returns a Locker on one client, or on a quorum of several.
 func open(t testing.TB, clients []redis.UniversalClient, opts ...redsynclock.Option) (l *redsynclock.Locker) {
 	t.Helper()
-	opts = append([]redsynclock.Option{redsynclock.WithObserver(ignoreEvents), longTimeout}, opts...)
+	opts = append([]redsynclock.Option{redsynclock.WithObserver(ignoreEvents)}, opts...)
 	var err error
 	if len(clients) == 1 {
 		l, err = redsynclock.New(clients[0], opts...)

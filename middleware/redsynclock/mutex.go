@@ -17,6 +17,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -27,13 +28,21 @@ type backend struct {
 	servers  quorum
 	names    names
 	backoff  lockcore.Backoff
+	timeout  time.Duration
 	warnings *warnings
+
+	// lateAcquires has an *atomic.Bool for each token whose attempt has returned while a command was
+	// still in flight. The value is whether the claim has been released.
+	lateAcquires sync.Map
+	lifetime     context.Context // cancelled by close
+	stop         context.CancelFunc
 }
 
 var _ lockcore.FairBackend = (*backend)(nil)
 
 func newBackend(clients []redis.UniversalClient, c config) *backend {
-	b := &backend{names: names{c.prefix}, backoff: c.backoff, warnings: &warnings{observer: c.observer}}
+	b := &backend{names: names{c.prefix}, backoff: c.backoff, timeout: c.timeout, warnings: &warnings{observer: c.observer}}
+	b.lifetime, b.stop = context.WithCancel(context.Background())
 	var pools []redsyncredis.Pool
 	for _, client := range clients {
 		srv := newServer(client, c, b.warnings)
@@ -45,8 +54,15 @@ func newBackend(clients []redis.UniversalClient, c config) *backend {
 	return b
 }
 
+func (b *backend) close() {
+	b.stop()
+	for _, srv := range b.servers {
+		srv.close()
+	}
+}
+
 // mutex returns a new Mutex for each operation, because a Mutex is not safe for
-// concurrent use. It does not use WithFailFast: an unlock could then overtake
+// concurrent use. Only renewals use WithFailFast: an unlock could otherwise overtake
 // the acquire on a slow server, and leave the key behind.
 func (b *backend) mutex(c lockcore.Claim) *redsync.Mutex {
 	return b.redsync.NewMutex(b.names.mutex(c.Key),
@@ -59,7 +75,10 @@ func (b *backend) mutex(c lockcore.Claim) *redsync.Mutex {
 
 func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error) {
 	a := &attempt{backend: b, claim: c}
-	err := b.mutex(c).TryLockContext(context.WithValue(ctx, attemptKey{}, a))
+	err := asJoined(b.mutex(c).TryLockContext(context.WithValue(ctx, attemptKey{}, a)))
+	if len(a.inFlight) > 0 {
+		b.watchLateAcquire(a, err == nil)
+	}
 	if err == nil {
 		return a.fence, nil
 	}
@@ -72,15 +91,41 @@ func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error)
 	return 0, err
 }
 
+// watchLateAcquire repeats the release of a claim if that release may have overtaken the acquire on
+// another connection. The first release does not wait for the acquire's reply, because that reply
+// may be lost although the key is set.
+func (b *backend) watchLateAcquire(a *attempt, granted bool) {
+	released := new(atomic.Bool)
+	released.Store(!granted)
+	b.lateAcquires.Store(a.claim.Token, released)
+	go func() {
+		for _, finished := range a.inFlight {
+			select {
+			case <-finished:
+			case <-b.lifetime.Done():
+				return
+			}
+		}
+		b.lateAcquires.Delete(a.claim.Token)
+		if released.Load() {
+			ctx, cancel := context.WithTimeout(b.lifetime, max(b.timeout, replyTimeout))
+			defer cancel()
+			_, _ = b.mutex(a.claim).UnlockContext(withPatience(ctx)) // if this fails, the TTL frees the key
+		}
+	}()
+}
+
 func (b *backend) Wait(ctx context.Context, _ string, attempts int, last time.Time) {
 	base.Sleep(ctx, b.backoff.Delay(attempts)-time.Since(last))
 }
 
 func (b *backend) Extend(ctx context.Context, c lockcore.Claim) error {
-	_, err := b.mutex(c).ExtendContext(ctx)
+	err := b.renew(ctx, c)
 	if !b.servers.blockedBy(countVotes(err).taken) {
 		return err
 	}
+	ctx, cancel := lag.WithTimeout(ctx, b.timeout)
+	defer cancel()
 	// redsync reports a missing key as taken, too.
 	if holder, _ := b.Holder(ctx, c.Key); holder != "" && holder != c.Token {
 		return lock.ErrStolen
@@ -88,8 +133,29 @@ func (b *backend) Extend(ctx context.Context, c lockcore.Claim) error {
 	return lock.ErrExpired
 }
 
+// renew returns as soon as a majority has replied. The commands to the other servers continue
+// although the caller cancels ctx, so that those servers keep the key too.
+func (b *backend) renew(ctx context.Context, c lockcore.Claim) error {
+	if lockcore.IsPatient(ctx) {
+		ctx = withPatience(ctx)
+	}
+	mutex := b.mutex(c)
+	if len(b.servers) > 1 {
+		redsync.WithFailFast(true).Apply(mutex)
+		detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.TTL)
+		defer context.AfterFunc(ctx, cancel)() // ctx ends the commands only until renew returns
+		ctx = detached
+	}
+	_, err := mutex.ExtendContext(ctx)
+	return asJoined(err)
+}
+
 func (b *backend) Release(ctx context.Context, c lockcore.Claim) error {
+	if released, ok := b.lateAcquires.Load(c.Token); ok {
+		released.(*atomic.Bool).Store(true)
+	}
 	_, err := b.mutex(c).UnlockContext(ctx)
+	err = asJoined(err)
 	switch v := countVotes(err); {
 	case !b.servers.blockedBy(v.taken + v.expired):
 		return err
@@ -119,6 +185,9 @@ type attempt struct {
 
 	fence    uint64      // the result of a successful attempt; 0 on a quorum
 	reserved atomic.Bool // whether a server has reserved the key for the claim
+
+	mu       sync.Mutex
+	inFlight []<-chan struct{} // the abandoned commands that Redis can still run; see noReplyError
 }
 
 type attemptKey struct{}
@@ -143,6 +212,11 @@ func (a *attempt) send(ctx context.Context, srv *server, name string, set *redis
 	if hasCode(err, "NOSCRIPT") {
 		confirm = scriptCmd(ctx, "eval", confirmSource, keys, args...)
 		err = srv.send(ctx, name, confirm)
+	}
+	if late, ok := base.As[noReplyError](err); ok && late.inFlight != nil {
+		a.mu.Lock()
+		a.inFlight = append(a.inFlight, late.inFlight)
+		a.mu.Unlock()
 	}
 	if !fenced && hasCode(err, "NOPERM") && set.Err() == nil {
 		return set.Val(), nil // a quorum needs no access to keys other than the mutex

@@ -35,7 +35,7 @@ func TestOutageIs503WithinASecond(t *testing.T) {
 			t.Parallel()
 			srv := redistest.Start(t)
 			var events guardtest.Events
-			l := open(t, dial(t, srv.Addr()), defaultTimeout, redsynclock.WithObserver(events.Observe))
+			l := open(t, dial(t, srv.Addr()), redsynclock.WithObserver(events.Observe))
 			pod := httplock.New(l, keyfuncs.Query("key"), middleware.WithMaxQueue(2))(http.NotFoundHandler())
 			require.Equal(t, http.StatusNotFound, post(pod, "/?key=0").Code)
 
@@ -68,7 +68,7 @@ func openBehindProxy(t *testing.T, opts ...redsynclock.Option) (*redsynclock.Loc
 
 func TestAbandonedAcquireLeavesNoKey(t *testing.T) {
 	t.Parallel()
-	l, srv, proxy := openBehindProxy(t, redsynclock.WithTimeout(2*time.Second))
+	l, srv, proxy := openBehindProxy(t)
 	proxy.Hold(true)
 	_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
 	require.ErrorIs(t, err, lock.ErrUnavailable)
@@ -84,11 +84,11 @@ func TestAcquireAbandonedDuringTheLoginIsNeverSent(t *testing.T) {
 	l := open(t, dialWith(t, &redis.Options{Addr: srv.Addr(), CredentialsProvider: func() (string, string) {
 		<-abandoned
 		return "", ""
-	}}), defaultTimeout)
+	}}))
 	err := lockOnce(t, l, "abandoned")
 	close(abandoned)
 	require.ErrorIs(t, err, lock.ErrUnavailable)
-	holdAfterOutage(t, l, "later") // the connection sends its calls in order
+	holdAfterOutage(t, l, "later")
 	assert.Empty(t, srv.Keys("*abandoned*"), "a fence would outlast the clean-up")
 }
 
@@ -145,7 +145,7 @@ func TestOutageLastsWhileRedisRefusesWrites(t *testing.T) {
 func TestRetriesDuringAStallAddNoLoadAndFindTheKeyFree(t *testing.T) {
 	t.Parallel()
 	srv := redistest.Start(t)
-	l := open(t, dial(t, srv.Addr()), defaultTimeout)
+	l := open(t, dial(t, srv.Addr()))
 	holdAfterOutage(t, l, "warm")
 	srv.Pause()
 	time.AfterFunc(2*time.Second, srv.Resume)

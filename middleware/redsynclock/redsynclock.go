@@ -39,6 +39,7 @@ import (
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/redis/expiry"
+	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock"
@@ -55,10 +56,11 @@ type Locker struct {
 
 var _ lock.Locker = (*Locker)(nil)
 
-// New returns a Locker that opens its own connection to each master, with the
-// options and hooks of client. New does not connect: if Redis is unreachable,
-// Acquire returns [lock.ErrUnavailable] after the time of [WithTimeout], whatever
-// the client's timeouts are. The error of New lists all invalid arguments.
+// New returns a Locker that opens its own connections, with the options and hooks
+// of client. Under load, it has up to 16 for each master, and 32 if replies are late.
+// New does not connect: if Redis is unreachable, Acquire returns [lock.ErrUnavailable]
+// after the time of [WithTimeout], whatever the client's timeouts are. The error of New
+// lists all invalid arguments.
 //
 // A wrapped client, and a Cluster client on which AddHook was called, use their
 // own pools for locks, which is slower. To avoid that, add the hooks of a Cluster
@@ -122,9 +124,7 @@ func (l *Locker) Close() error {
 	stores.Close(&l.storeProvider)
 	l.core.Close()
 	l.expiries.Close()
-	for _, srv := range l.backend.servers {
-		srv.close()
-	}
+	l.backend.close()
 	return nil
 }
 
@@ -238,8 +238,10 @@ func WithBackoff(min, max time.Duration) Option {
 
 // WithTimeout sets how long the Locker waits for the reply to one command before
 // it returns [lock.ErrUnavailable]. The default is 600 ms. A longer timeout suits
-// a distant server or a busy machine, but the Locker then detects an outage later.
-// An acquire or a renewal never waits longer than 80 % of the TTL.
+// a distant server, but the Locker then detects an outage later.
+//
+// Time in which the process did not run extends the wait by up to 3 s. An acquire
+// never waits longer than 80 % of the TTL. A renewal waits until its lease ends.
 func WithTimeout(d time.Duration) Option {
 	return base.Option(lockcore.CheckTimeout("redsynclock", d), func(c *config) { c.timeout = d })
 }
@@ -279,13 +281,16 @@ func (c config) watchExpiries(client redis.UniversalClient) *expiry.Watcher {
 
 // warnings reports each unsafe set-up once per Locker.
 type warnings struct {
-	observer       lock.Observer
-	ring, eviction sync.Once
+	observer              lock.Observer
+	ring, hooks, eviction sync.Once
 }
 
 func (w *warnings) checkClient(client redis.UniversalClient) {
 	if _, ok := client.(*redis.Ring); ok {
 		w.warn(context.Background(), &w.ring, errors.New("redsynclock: a redis.Ring moves keys to another shard when a process cannot reach a shard, and a key can then have two holders; use a single server, Sentinel, a Cluster or NewQuorum"))
+	}
+	if err := redisconn.CheckHooks(client); err != nil {
+		w.warn(context.Background(), &w.hooks, fmt.Errorf("redsynclock: %w", err))
 	}
 }
 

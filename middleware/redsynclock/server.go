@@ -1,11 +1,9 @@
 package redsynclock
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,7 +11,7 @@ import (
 	"github.com/go-redsync/redsync/v4"
 	"github.com/redis/go-redis/v9"
 
-	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 )
@@ -74,24 +72,37 @@ func (srv *server) probe(ctx context.Context) error {
 	return nil
 }
 
+type patienceKey struct{}
+
+// withPatience marks a call that ignores the circuit breaker and the timeout, and waits until ctx is done.
+func withPatience(ctx context.Context) context.Context {
+	return context.WithValue(ctx, patienceKey{}, true)
+}
+
 // send calls the transport unless the circuit breaker is open.
 func (srv *server) send(ctx context.Context, name string, cmds ...redis.Cmder) error {
-	if err := cmp.Or(srv.health.Err(), ctx.Err()); err != nil {
+	patient := ctx.Value(patienceKey{}) != nil
+	if err := srv.health.Err(); err != nil && !patient {
 		return err
 	}
-	if srv.inQuorum { // ctx includes a margin: see newLocker
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	if srv.inQuorum && !patient { // ctx includes a margin: see newLocker
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, srv.timeout)
+		ctx, cancel = lag.WithTimeout(ctx, srv.timeout)
 		defer cancel()
 	}
-	writes := cmds[0].Name() == "set"
+	writes, start := cmds[0].Name() == "set", time.Now()
 	err := srv.transport.send(ctx, name, cmds)
 	switch {
 	case err == nil, hasCode(err, "NOSCRIPT"):
 		if writes {
 			srv.failedWrite.Store(nil)
 		}
-		srv.health.Succeeded(ctx)
+		if !patient || time.Since(start) < srv.timeout { // otherwise other calls would still time out
+			srv.health.Succeeded(ctx)
+		}
 	case !errors.Is(err, context.Canceled):
 		if writes {
 			srv.failedWrite.Store(&name)
@@ -139,87 +150,6 @@ func scriptCmd(ctx context.Context, command, script string, keys []string, args 
 	cmd := redis.NewCmd(ctx, append(words, args...)...)
 	cmd.SetFirstKeyPos(3)
 	return cmd
-}
-
-// The set-up of a connection can outlast the request that started it. Otherwise a
-// slow credentials provider or TLS handshake would never finish.
-const (
-	dialTimeout  = 2 * time.Second
-	loginTimeout = 10 * time.Second
-)
-
-// A connection is the Locker's own connection to one Redis process. Its methods
-// must not be called concurrently.
-type connection struct {
-	endpoint *redisconn.Endpoint
-	client   *redis.Client
-	hooks    func() []redis.Hook // hooks of the application's client
-	warnings *warnings
-
-	sender       redisconn.Sender // client with the application's hooks; nil while disconnected
-	senderHooks  int              // number of hooks in sender
-	connectErr   error            // the result of the latest attempt to connect
-	failingSince time.Time        // the start of the first of the consecutive failed attempts
-	nextAttempt  time.Time
-}
-
-// newConnection copies the options of app. It does not connect.
-func newConnection(app *redis.Client, timeout time.Duration, w *warnings) *connection {
-	endpoint := redisconn.FromClient(app, max(timeout, loginTimeout))
-	// go-redis needs a spare connection while it renews streaming credentials.
-	client := endpoint.NewClient(2, func(o *redis.Options) {
-		o.DialTimeout, o.ReadTimeout, o.WriteTimeout = max(timeout, dialTimeout), timeout, timeout
-		hideSockets(o)
-	})
-	return &connection{endpoint: endpoint, client: client, hooks: redisconn.HooksOf(app), warnings: w}
-}
-
-// hideSockets saves the system call with which go-redis checks a connection before
-// each round trip. If the connection is closed, the batcher repeats its calls.
-func hideSockets(o *redis.Options) {
-	dial := o.Dialer
-	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-		conn, err := dial(ctx, network, addr)
-		return struct{ net.Conn }{conn}, err
-	}
-}
-
-// connect logs in if necessary. Shortly after a failure, it returns the same
-// error without dialling.
-func (c *connection) connect(ctx context.Context) error {
-	if c.sender != nil || time.Now().Before(c.nextAttempt) {
-		return c.connectErr
-	}
-	start := time.Now()
-	ping, info := redis.NewCmd(ctx, "ping"), redis.NewInfoCmd(ctx, "info", "memory")
-	_ = process(ctx, c.client, []redis.Cmder{ping, info}) // INFO is optional
-	if c.connectErr = ignoreForbidden(ping.Err()); c.connectErr != nil {
-		c.failingSince = cmp.Or(c.failingSince, start)
-		c.nextAttempt = start.Add(lockcore.ProbeInterval(c.failingSince) / 2)
-		return c.connectErr
-	}
-	c.sender, c.senderHooks, c.failingSince = c.client, 0, time.Time{}
-	c.warnings.checkEviction(ctx, info.Item("Memory", "maxmemory_policy"))
-	return nil
-}
-
-// process stores the results in cmds. It requires a successful connect.
-func (c *connection) process(ctx context.Context, cmds []redis.Cmder) {
-	if n := len(c.hooks()); n != c.senderHooks { // go-redis never removes a hook
-		c.sender, c.senderHooks = c.endpoint.WithHooks(c.client), n
-	}
-	_ = process(ctx, c.sender, cmds)
-}
-
-func (c *connection) disconnect() {
-	c.sender = nil
-	c.endpoint.DropAll()
-}
-
-// needsNewConnection reports whether the connection is broken, has no valid
-// login, or leads to a former master.
-func needsNewConnection(err error) bool {
-	return err != nil && (!base.Is[redis.Error](err) || redis.IsAuthError(err) || redis.IsReadOnlyError(err))
 }
 
 // A quorum is the servers of a Locker. [New] makes a quorum of one.
@@ -278,12 +208,12 @@ type votes struct{ taken, expired, failed int }
 
 // countVotes walks the error tree itself, because errors.As finds only the first match.
 func countVotes(err error) (v votes) {
-	var parts []error
 	switch err := err.(type) {
 	case interface{ Unwrap() []error }:
-		parts = err.Unwrap()
-	case interface{ WrappedErrors() []error }: // older versions of redsync use go-multierror
-		parts = err.WrappedErrors()
+		for _, part := range err.Unwrap() {
+			p := countVotes(part)
+			v = votes{v.taken + p.taken, v.expired + p.expired, v.failed + p.failed}
+		}
 	case *redsync.ErrTaken:
 		v.taken = len(err.Nodes)
 	case *redsync.ErrNodeTaken:
@@ -295,9 +225,14 @@ func countVotes(err error) (v votes) {
 			v.expired = 1
 		}
 	}
-	for _, part := range parts {
-		p := countVotes(part)
-		v = votes{v.taken + p.taken, v.expired + p.expired, v.failed + p.failed}
-	}
 	return v
+}
+
+// asJoined converts the go-multierror of an older redsync to the error of a newer one. The text of
+// the former takes several lines even for one server.
+func asJoined(err error) error {
+	if list, ok := err.(interface{ WrappedErrors() []error }); ok {
+		return errors.Join(list.WrappedErrors()...)
+	}
+	return err
 }

@@ -65,7 +65,7 @@ func testTopology(t *testing.T, servers []*redistest.Server, direct redis.Univer
 		}
 		prefix := rand.Text()
 		return locktest.Fixture{
-			Locker:    open(t, []redis.UniversalClient{client}, timeoutOfCase(t), redsynclock.WithPrefix(prefix)),
+			Locker:    open(t, []redis.UniversalClient{client}, redsynclock.WithPrefix(prefix)),
 			Peer:      open(t, []redis.UniversalClient{direct}, redsynclock.WithPrefix(prefix)),
 			LocalWork: true,
 			Lose:      func(key string) { require.NoError(t, direct.Del(t.Context(), prefix+key).Err()) },
@@ -119,7 +119,7 @@ func TestQuorumWorksWhileOneServerHangs(t *testing.T) {
 	t.Parallel()
 	servers := redistest.StartMasters(t, 3)
 	clients := dial(t, servers[0].Addr(), servers[1].Addr(), servers[2].Addr())
-	l, peer := open(t, clients, defaultTimeout), open(t, clients, defaultTimeout)
+	l, peer := open(t, clients), open(t, clients)
 	const ttl = 2 * time.Second
 	lease, err := l.Acquire(t.Context(), "key", lock.Options{TTL: ttl})
 	require.NoError(t, err)
@@ -147,4 +147,37 @@ func TestClusterWithHooksWarnsAboutEviction(t *testing.T) {
 	var events guardtest.Events
 	require.NoError(t, lockOnce(t, open(t, []redis.UniversalClient{client}, redsynclock.WithObserver(events.Observe)), "key"))
 	require.ErrorContains(t, guardtest.Await[lock.Degraded](t, &events).Err, "volatile-lru")
+}
+
+func TestClusterWithHooksNeedsOnlyTheDocumentedCommands(t *testing.T) {
+	t.Parallel()
+	cluster := redistest.StartCluster(t, "user app on >secret ~reqlock:* +ping +set +get +del +pexpire +pttl +time +eval +evalsha +cluster|slots +asking")
+	client := redis.NewClusterClient(&redis.ClusterOptions{Addrs: cluster.Addrs(), Username: "app", Password: "secret"})
+	t.Cleanup(func() { _ = client.Close() })
+	client.AddHook(new(pipelineCounter))
+	require.NoError(t, lockOnce(t, open(t, []redis.UniversalClient{client}), "key"))
+	for _, srv := range cluster.Servers() {
+		for _, refused := range srv.Client().ACLLog(t.Context(), 100).Val() {
+			require.NotEqual(t, "command", refused.Object, "go-redis logs each refused COMMAND")
+		}
+	}
+}
+
+func TestQuorumRenewsOnASlowMajorityWhileOneServerHangs(t *testing.T) {
+	t.Parallel()
+	servers := redistest.StartMasters(t, 3)
+	proxy := redistest.NewProxy(t, servers[1].Addr())
+	l := open(t, dial(t, servers[0].Addr(), proxy.Addr(), servers[2].Addr()))
+	const ttl = 4 * time.Second
+	lease, err := l.Acquire(t.Context(), "key", lock.Options{TTL: ttl})
+	require.NoError(t, err)
+
+	servers[0].Pause()
+	defer servers[0].Resume()
+	proxy.Delay(400 * time.Millisecond) // a round trip takes longer than the timeout
+	select {
+	case <-lease.Context().Done():
+		require.NoError(t, context.Cause(lease.Context()))
+	case <-time.After(ttl * 3 / 2):
+	}
 }

@@ -3,8 +3,6 @@ package redsynclock
 import (
 	"context"
 	"errors"
-	"fmt"
-	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -12,11 +10,20 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 )
 
-var errNoReply = errors.New("no connection or no reply")
+// A noReplyError means that the caller's context ended before a reply arrived.
+type noReplyError struct {
+	cause    error
+	inFlight <-chan struct{} // closed when the transport has finished the commands; nil if they are not in flight
+}
+
+func (e noReplyError) Error() string { return "no connection or no reply: " + e.cause.Error() }
+func (e noReplyError) Unwrap() error { return e.cause }
 
 // A transport delivers commands to Redis.
 type transport interface {
@@ -28,29 +35,29 @@ type transport interface {
 }
 
 func newTransport(client redis.UniversalClient, timeout time.Duration, w *warnings) transport {
-	start := func(app *redis.Client) *batcher { return startBatcher(newConnection(app, timeout, w)) }
+	open := func(app *redis.Client) *batcher { return newBatcher(app, timeout, w) }
 	switch client := client.(type) {
 	case *redis.Client:
 		if redisconn.HooksOf(client) != nil {
-			return start(client)
+			return open(client)
 		}
 	case *redis.ClusterClient:
 		if hooks := redisconn.HooksOf(client); hooks != nil {
-			return &cluster{client: client, hooks: hooks, timeout: timeout, startBatcher: start, shards: make(map[string]*shard)}
+			return &cluster{client: client, hooks: hooks, timeout: timeout, newBatcher: open, shards: make(map[string]*shard)}
 		}
 	}
-	return direct{client, timeout}
+	return direct{client}
 }
 
 // direct sends each call separately through the application's client. The client
 // can have shards, and in a shared pipeline one hanging shard would delay all calls.
-type direct struct {
-	client  redis.UniversalClient
-	timeout time.Duration
-}
+type direct struct{ client redis.UniversalClient }
 
 func (d direct) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
-	_, err := withTimeout(ctx, d.timeout, func(ctx context.Context) (struct{}, error) {
+	for _, cmd := range cmds {
+		cmd.SetStepCount(1) // otherwise a Cluster client asks for it with COMMAND, which an ACL can forbid
+	}
+	_, err := await(ctx, func(ctx context.Context) (struct{}, error) {
 		return struct{}{}, process(ctx, d.client, cmds)
 	})
 	return err
@@ -58,30 +65,38 @@ func (d direct) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
 
 func (direct) close() {}
 
-// withTimeout runs a command of the application's client on another goroutine,
-// because a default client ignores the context while it waits for a reply. An
-// abandoned command has additional time to finish a slow login.
+// withTimeout is like [await], but waits for at most timeout.
 func withTimeout[T any](ctx context.Context, timeout time.Duration, command func(context.Context) (T, error)) (T, error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
+	return await(ctx, command)
+}
+
+// await runs a command of the application's client on another goroutine, because a
+// default client ignores the context while it waits for a reply. ctx must have a
+// deadline. An abandoned command has additional time to finish a slow login.
+func await[T any](ctx context.Context, command func(context.Context) (T, error)) (T, error) {
 	var (
 		reply T
 		err   error
 		done  = make(chan struct{})
 	)
+	deadline, _ := ctx.Deadline()
 	go func() {
 		defer close(done)
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout+lockcore.LateAcquire)
+		ctx, cancel := context.WithDeadline(context.WithoutCancel(ctx), deadline.Add(lag.MaxExtension+lockcore.LateAcquire))
 		defer cancel()
 		reply, err = command(ctx)
 	}()
 	select {
 	case <-done:
-		return reply, err
 	case <-ctx.Done():
-		var zero T
-		return zero, fmt.Errorf("%w: %w", errNoReply, ctx.Err())
 	}
+	if base.IsClosed(done) {
+		return reply, err
+	}
+	var zero T
+	return zero, noReplyError{ctx.Err(), done}
 }
 
 // process sends cmds in one round trip, and returns their [firstError].
@@ -133,12 +148,12 @@ const maxShardIdle = 10 * time.Minute
 // A cluster is a [transport] with one batcher for each master. The application's
 // client supplies the slot map, and follows redirects.
 type cluster struct {
-	client       *redis.ClusterClient
-	hooks        func() []redis.Hook
-	timeout      time.Duration
-	startBatcher func(master *redis.Client) *batcher
-	hasSlotMap   atomic.Bool
-	closing      sync.WaitGroup
+	client     *redis.ClusterClient
+	hooks      func() []redis.Hook
+	timeout    time.Duration
+	newBatcher func(master *redis.Client) *batcher
+	hasSlotMap atomic.Bool
+	closing    sync.WaitGroup
 
 	mu     sync.Mutex
 	shards map[string]*shard // by address; nil after close
@@ -159,9 +174,9 @@ func (c *cluster) send(ctx context.Context, name string, cmds []redis.Cmder) err
 		return err
 	}
 	if len(c.hooks()) > 0 { // These hooks run before a master is chosen, and can change the keys.
-		err = direct{c.client, c.timeout}.send(ctx, name, cmds)
+		err = direct{c.client}.send(ctx, name, cmds)
 	} else if err = b.send(ctx, name, cmds); hasCode(err, "MOVED", "ASK", "TRYAGAIN") {
-		return direct{c.client, c.timeout}.send(ctx, name, cmds)
+		return direct{c.client}.send(ctx, name, cmds)
 	}
 	if needsNewConnection(err) {
 		c.client.ReloadState(ctx) // otherwise go-redis can miss a failover for a minute
@@ -190,10 +205,10 @@ func (c *cluster) batcherOf(master *redis.Client) (*batcher, error) {
 	s := c.shards[addr]
 	if s == nil {
 		c.closeShards(c.timeout + maxShardIdle)
-		s = &shard{batcher: c.startBatcher(master)}
+		s = &shard{batcher: c.newBatcher(master)}
 		c.shards[addr] = s
 		if len(c.hooks()) > 0 { // An empty call makes the batcher connect and check the eviction policy.
-			s.batcher.calls <- &call{ctx: context.Background(), done: make(chan struct{})}
+			s.batcher.enqueue(context.Background(), nil)
 		}
 	}
 	s.lastUsed = time.Now()
@@ -216,131 +231,4 @@ func (c *cluster) close() {
 	c.shards = nil
 	c.mu.Unlock()
 	c.closing.Wait()
-}
-
-// maxBatch limits the calls in one round trip, and the calls in the queue.
-const maxBatch = 1024
-
-// A batcher makes one round trip after another to one Redis process. The calls
-// that arrive during a round trip share the next one.
-//
-// One connection is enough for that, and it keeps failures simple: a connection
-// that goes silent fails one batch, and leaves no pool of equally dead
-// connections behind.
-type batcher struct {
-	conn  *connection
-	calls chan *call
-
-	lifetime context.Context
-	stop     context.CancelFunc
-	workers  sync.WaitGroup
-}
-
-// A call is a group of commands that Redis must run in order.
-type call struct {
-	ctx  context.Context
-	cmds []redis.Cmder
-	done chan struct{} // closed when cmds have their results
-}
-
-func startBatcher(conn *connection) *batcher {
-	b := &batcher{conn: conn, calls: make(chan *call, maxBatch)}
-	b.lifetime, b.stop = context.WithCancel(context.Background())
-	b.workers.Go(b.run)
-	b.workers.Go(func() { conn.endpoint.WatchMaster(b.lifetime) })
-	return b
-}
-
-func (b *batcher) close() {
-	b.stop()
-	_ = b.conn.endpoint.Close() // ends the round trip in flight
-	b.workers.Wait()
-}
-
-func (b *batcher) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
-	c := &call{ctx: ctx, cmds: cmds, done: make(chan struct{})}
-	for queue := b.calls; ; queue = nil {
-		select {
-		case queue <- c:
-		case <-c.done:
-			return firstError(cmds)
-		case <-ctx.Done():
-			return fmt.Errorf("%w: %w", errNoReply, ctx.Err())
-		case <-b.lifetime.Done():
-			return redis.ErrClosed
-		}
-	}
-}
-
-func (b *batcher) run() {
-	for {
-		select {
-		case first := <-b.calls:
-			// The server can have closed an idle connection, so each call has two attempts.
-			failed := b.roundTrip(b.collect(first))
-			for _, c := range b.roundTrip(failed) {
-				close(c.done)
-			}
-		case <-b.lifetime.Done():
-			return
-		}
-	}
-}
-
-func (b *batcher) collect(first *call) []*call {
-	runtime.Gosched() // lets goroutines that are ready to run add their calls
-	batch := make([]*call, min(1+len(b.calls), maxBatch))
-	batch[0] = first
-	for i := 1; i < len(batch); i++ {
-		batch[i] = <-b.calls
-	}
-	return batch
-}
-
-// roundTrip completes the calls that get a reply, and returns the calls that need
-// a new connection. It drops abandoned calls, so that they take no lock.
-func (b *batcher) roundTrip(batch []*call) (failed []*call) {
-	if len(batch) == 0 {
-		return nil
-	}
-	if err := b.conn.connect(b.lifetime); err != nil {
-		for _, c := range batch {
-			setErrors(c.cmds, err)
-		}
-		return batch
-	}
-	batch = slices.DeleteFunc(batch, func(c *call) bool { return c.ctx.Err() != nil })
-	switch len(batch) {
-	case 0:
-	case 1:
-		b.conn.process(batch[0].ctx, batch[0].cmds) // tracing hooks need the caller's context
-	default:
-		cmds, deadline := merge(batch)
-		ctx, cancel := context.WithDeadline(b.lifetime, deadline)
-		defer cancel()
-		b.conn.process(ctx, cmds)
-	}
-	for _, c := range batch {
-		if needsNewConnection(firstError(c.cmds)) {
-			failed = append(failed, c)
-		} else {
-			close(c.done)
-		}
-	}
-	if len(failed) > 0 {
-		b.conn.disconnect()
-	}
-	return failed
-}
-
-// merge returns the commands of all calls, and the latest deadline.
-func merge(batch []*call) (cmds []redis.Cmder, latest time.Time) {
-	cmds = make([]redis.Cmder, 0, 2*len(batch))
-	for _, c := range batch {
-		cmds = append(cmds, c.cmds...)
-		if deadline, _ := c.ctx.Deadline(); deadline.After(latest) {
-			latest = deadline
-		}
-	}
-	return cmds, latest
 }

@@ -1,0 +1,303 @@
+package redsynclock
+
+import (
+	"cmp"
+	"context"
+	"runtime"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
+	"github.com/reqlock/reqlock/internal/lockcore"
+)
+
+const (
+	// maxWorkers limits the round trips in flight. When all workers are busy, a call waits for
+	// about 1/32 of a round trip. Overdue workers do not count, up to twice this number in all.
+	maxWorkers = 16
+
+	maxBatch = 1024 // the limit of calls in one round trip
+
+	// maxIdle is the time after which a spare connection is closed, before a firewall forgets it.
+	maxIdle = 30 * time.Second
+
+	// minLifetime delays the replacement of a connection that fails directly after its login.
+	minLifetime = 50 * time.Millisecond
+)
+
+// A batcher is a [transport] to one Redis process. Each of its workers has one connection, and
+// sends all queued calls in one round trip. If no worker is idle, the batcher starts another.
+//
+// Connections usually fail together, because of a restart or a firewall. So if a round trip fails
+// or is overdue, the batcher closes the idle connections that have had no reply since it began.
+// An overdue round trip continues, because the server may only be slow.
+type batcher struct {
+	connector *connector
+
+	lifetime   context.Context // cancelled by close, with mu held
+	stop       context.CancelFunc
+	goroutines sync.WaitGroup
+
+	mu         sync.Mutex
+	queue      []*call
+	idle       []*worker // in the order of their latest replies
+	workers    int       // the number of workers, including the overdue ones
+	overdue    int
+	collecting bool    // whether a worker is about to take the queue
+	connecting *worker // the worker that logs in and is not overdue, or nil
+
+	failingSince time.Time // the start of the first of the consecutive failed logins
+	nextLogin    time.Time
+}
+
+// A call is a group of commands that Redis must run in order.
+type call struct {
+	ctx      context.Context
+	cmds     []redis.Cmder
+	done     chan struct{} // closed when cmds have their results
+	repeated bool
+}
+
+func (c *call) fail(err error) {
+	setErrors(c.cmds, err)
+	close(c.done)
+}
+
+// A worker is the goroutine of one connection.
+type worker struct {
+	wake     chan bool  // true to collect a batch, and false to end
+	watchdog *lag.Timer // calls markOverdue; must not be used with batcher.mu held
+
+	// started and replied belong to the latest login or round trip.
+	started, replied time.Time
+	overdue          bool
+}
+
+// newBatcher does not connect.
+func newBatcher(app *redis.Client, timeout time.Duration, w *warnings) *batcher {
+	b := &batcher{connector: newConnector(app, timeout, w)}
+	b.lifetime, b.stop = context.WithCancel(context.Background())
+	b.goroutines.Go(func() { b.connector.endpoint.WatchMaster(b.lifetime) })
+	return b
+}
+
+func (b *batcher) close() {
+	b.mu.Lock()
+	b.stop()
+	b.dispatch()
+	b.mu.Unlock()
+	_ = b.connector.endpoint.Close() // ends the round trips in flight
+	b.goroutines.Wait()
+}
+
+func (b *batcher) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
+	c := b.enqueue(ctx, cmds)
+	select {
+	case <-c.done:
+		return firstError(cmds)
+	case <-ctx.Done():
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if i := slices.Index(b.queue, c); i >= 0 {
+		b.queue = slices.Delete(b.queue, i, i+1) // an abandoned call must take no lock
+		return noReplyError{cause: ctx.Err()}
+	}
+	if base.IsClosed(c.done) {
+		return firstError(cmds)
+	}
+	return noReplyError{ctx.Err(), c.done}
+}
+
+func (b *batcher) enqueue(ctx context.Context, cmds []redis.Cmder) *call {
+	c := &call{ctx: ctx, cmds: cmds, done: make(chan struct{})}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.queue = append(b.queue, c)
+	b.dispatch()
+	return c
+}
+
+// dispatch finds a worker for the queue. It must follow each change of state, with b.mu held.
+func (b *batcher) dispatch() {
+	if b.lifetime.Err() != nil {
+		b.failQueue(redis.ErrClosed)
+		b.closeIdle(len(b.idle))
+		return
+	}
+	if len(b.queue) == 0 || b.collecting {
+		return
+	}
+	b.closeIdle(min(b.idleSince(time.Now().Add(-maxIdle)), b.workers-1))
+	switch last := len(b.idle) - 1; {
+	case last >= 0:
+		b.collecting = true
+		b.idle[last].wake <- true
+		b.idle = b.idle[:last]
+	case b.connecting == nil && b.workers < maxWorkers+min(b.overdue, maxWorkers):
+		w := &worker{wake: make(chan bool, 1)}
+		w.watchdog = lag.NewTimer(func(error) { b.markOverdue(w) })
+		b.workers, b.connecting = b.workers+1, w
+		delay := time.Until(b.nextLogin)
+		b.goroutines.Go(func() { b.run(w, delay) })
+	}
+}
+
+func (b *batcher) failQueue(err error) {
+	for _, c := range b.queue {
+		c.fail(err)
+	}
+	b.queue = nil
+}
+
+// idleSince returns the number of idle workers that have had no reply after t.
+func (b *batcher) idleSince(t time.Time) (n int) {
+	for n < len(b.idle) && !b.idle[n].replied.After(t) {
+		n++
+	}
+	return n
+}
+
+// closeIdle ends the n workers that have been idle for the longest time.
+func (b *batcher) closeIdle(n int) {
+	for ; n > 0; n-- {
+		b.idle[0].wake <- false
+		b.idle, b.workers = slices.Delete(b.idle, 0, 1), b.workers-1
+	}
+}
+
+func (b *batcher) markOverdue(w *worker) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	w.overdue = true
+	b.overdue++
+	if b.connecting == w {
+		b.connecting = nil
+	}
+	b.closeIdle(b.idleSince(w.started))
+	b.dispatch()
+}
+
+// run logs in after a delay, and makes round trips until the worker must end.
+func (b *batcher) run(w *worker, delay time.Duration) {
+	if delay > 0 {
+		base.Sleep(b.lifetime, delay)
+	}
+	timeout := b.connector.timeout
+	w.start(max(timeout, replyTimeout/maxWorkers)) // hanging logins must not use up the workers
+	conn, err := b.connector.connect(b.lifetime)
+	w.watchdog.Stop()
+	b.finishLogin(w, err)
+	if err != nil {
+		return
+	}
+	defer conn.close()
+	for opened := w.replied; <-w.wake; {
+		batch := b.collect()
+		// An early suspicion costs only logins, and keeps further calls off silent connections.
+		w.start(min(timeout/8+2*w.replied.Sub(w.started), timeout/2))
+		roundTrip(conn, batch)
+		w.watchdog.Stop()
+		b.finishRoundTrip(w, batch, opened)
+	}
+}
+
+// start begins a login or a round trip that is overdue after d.
+func (w *worker) start(d time.Duration) {
+	w.started = time.Now()
+	w.watchdog.Start(d)
+}
+
+// collect takes the next batch from the queue.
+func (b *batcher) collect() []*call {
+	runtime.Gosched() // lets goroutines that are ready to run add their calls
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	n := min(len(b.queue), maxBatch)
+	batch := slices.Clone(b.queue[:n])
+	b.queue, b.collecting = slices.Delete(b.queue, 0, n), false
+	b.dispatch()
+	return batch
+}
+
+// roundTrip stores the results in the commands. It continues if the callers stop waiting.
+func roundTrip(conn *connection, batch []*call) {
+	ctx := context.Background()
+	if len(batch) == 1 {
+		ctx = context.WithoutCancel(batch[0].ctx) // tracing hooks need the caller's values
+	}
+	cmds := make([]redis.Cmder, 0, 2*len(batch))
+	for _, c := range batch {
+		cmds = append(cmds, c.cmds...)
+	}
+	if len(cmds) > 0 {
+		conn.process(ctx, cmds)
+	}
+}
+
+// finishLogin fails the queued calls with err, unless another worker can serve them.
+func (b *batcher) finishLogin(w *worker, err error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.connecting == w {
+		b.connecting = nil
+	}
+	b.release(w, err == nil)
+	if err == nil {
+		b.failingSince = time.Time{}
+	} else {
+		b.failingSince = cmp.Or(b.failingSince, w.started)
+		b.nextLogin = w.started.Add(lockcore.ProbeInterval(b.failingSince) / 2)
+		if b.workers == b.overdue {
+			b.failQueue(err)
+		}
+	}
+	b.dispatch()
+}
+
+// finishRoundTrip completes the calls of a batch. The server can have closed an idle connection,
+// so a call that needs a new connection returns to the queue once.
+func (b *batcher) finishRoundTrip(w *worker, batch []*call, opened time.Time) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	var again []*call
+	broken := false
+	for _, c := range batch {
+		failed := needsNewConnection(firstError(c.cmds))
+		broken = broken || failed
+		if failed && !c.repeated && c.ctx.Err() == nil {
+			c.repeated = true
+			again = append(again, c)
+		} else {
+			close(c.done)
+		}
+	}
+	if broken {
+		b.queue = append(again, b.queue...)
+		b.nextLogin = opened.Add(minLifetime)
+		if !w.overdue { // otherwise markOverdue has closed the suspects
+			b.closeIdle(len(b.idle))
+		}
+	}
+	b.release(w, !broken)
+	b.dispatch()
+}
+
+// release makes a worker idle, or ends it if it is unusable or has been replaced.
+func (b *batcher) release(w *worker, usable bool) {
+	if w.overdue {
+		w.overdue = false
+		b.overdue--
+	}
+	if usable && b.workers-b.overdue <= maxWorkers {
+		w.replied = time.Now()
+		b.idle = append(b.idle, w)
+	} else {
+		w.wake <- false
+		b.workers--
+	}
+}

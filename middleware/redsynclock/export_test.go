@@ -1,3 +1,0 @@
-package redsynclock
-
-const DefaultTimeout = defaultTimeout
