@@ -12,12 +12,14 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/request/ginctx"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // WithFallback sets the Locker that holds keys while the guard's own Locker is
-// unavailable. By default, requests are then rejected as [Unavailable].
+// unavailable. By default, requests are then rejected as [Unavailable]. A process that is
+// too busy to reach its Locker rejects new requests, and does not use the fallback.
 //
 //   - memlock.New() excludes requests within one process. Guards that share a Locker
 //     must share the fallback, and guards with another Locker need their own.
@@ -60,6 +62,8 @@ func (f *fallbackLocker) acquire(ctx context.Context, key string, o lock.Options
 	deadline := time.Now().Add(o.Wait)
 	lease, err := acquirePrimary()
 	switch {
+	case errors.Is(err, lag.ErrOverloaded): // other processes still use the primary
+		return nil, err
 	case errors.Is(err, lock.ErrUnavailable) && ctx.Err() == nil && !worthWaiting(err, nextWait):
 		return f.acquireSecondary(ctx, key, o.WaitUntil(deadline), err)
 	case errors.Is(err, lock.ErrBusy), errors.Is(err, lock.ErrQueueFull):

@@ -123,7 +123,8 @@ type Store interface {
 	// Cancel, that Reserve has no effect.
 	Cancel(ctx context.Context, subject, id string) error
 
-	// Renew makes a reservation last until ttl from now.
+	// Renew makes a reservation last until ttl from now. If ctx has a deadline, Renew waits
+	// for a slow store until then.
 	Renew(ctx context.Context, subject, id string, ttl time.Duration) error
 }
 

@@ -115,6 +115,7 @@ type Update struct {
 	Archive []Segment     // new segments; if there are any, all earlier entries are removed
 	Running time.Duration // time for which the run counts as running; 0 ends the run
 	Keep    time.Duration // lifetime of the log after Running has passed
+	Until   time.Time     // time until which Append waits for a slow store; zero selects the store's timeout
 }
 
 // A Segment is an element of a log's archive.

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
@@ -35,13 +36,18 @@ type Reservation struct {
 
 	mu      sync.Mutex
 	ended   bool
-	added   bool     // Add was called
-	spent   bill     // the calls from Add; the whole charge after the end
-	called  bool     // Transport has received a call
-	calls   bill     // the calls that Transport has settled, each in its own reservation
-	open    *[]*call // the calls whose responses are being read; a pointer keeps the type comparable
-	renewal *time.Timer
-	renewed chan struct{} // closed when the running renewal ends; nil if none is running
+	added   bool        // Add was called
+	spent   bill        // the calls from Add; the whole charge after the end
+	called  bool        // Transport has received a call
+	calls   bill        // the calls that Transport has settled, each in its own reservation
+	open    *[]*call    // the calls whose responses are being read; a pointer keeps the type comparable
+	timer   *time.Timer // the timer that runs renew
+	running *renewal    // nil if no renewal is running
+}
+
+type renewal struct {
+	cancel context.CancelFunc
+	done   chan struct{}
 }
 
 // ErrEnded reports that a Reservation has already ended.
@@ -55,7 +61,7 @@ func newReservation(b *Budget, p *plan, id string) *Reservation {
 	r := &Reservation{budget: b, plan: p, id: id, open: new([]*call)}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.renewal = time.AfterFunc(TTL/3, r.renew)
+	r.timer = time.AfterFunc(TTL/3, r.renew)
 	return r
 }
 
@@ -158,11 +164,12 @@ func (r *Reservation) end(ctx context.Context, charge *bill) error {
 	if charge != nil {
 		r.spent = r.spent.add(*charge)
 	}
-	r.renewal.Stop()
-	renewed, spent, cancelled := r.renewed, r.spent, charge == nil && !r.added && !r.called
+	r.timer.Stop()
+	running, spent, cancelled := r.running, r.spent, charge == nil && !r.added && !r.called
 	r.mu.Unlock()
-	if renewed != nil {
-		<-renewed
+	if running != nil {
+		running.cancel()
+		<-running.done
 	}
 	detached := context.WithoutCancel(ctx)
 	err := forEach(r.plan.parts, func(p *part) error {
@@ -204,16 +211,17 @@ func (r *Reservation) usedWithCalls() bill {
 
 // renew runs on the renewal timer.
 func (r *Reservation) renew() {
+	start := time.Now()
+	ctx, cancel := context.WithTimeout(context.Background(), TTL*2/3) // the rest of the TTL
+	defer cancel()
 	r.mu.Lock()
 	if r.ended {
 		r.mu.Unlock()
 		return
 	}
-	r.renewed = make(chan struct{})
+	r.running = &renewal{cancel: cancel, done: make(chan struct{})}
 	r.mu.Unlock()
 
-	ctx, cancel := context.WithTimeout(context.Background(), TTL/3)
-	defer cancel()
 	var alive atomic.Bool // one server can lose its part while the others keep theirs
 	_ = forEach(r.plan.parts, func(p *part) error {
 		err := p.store.Renew(ctx, p.account.Subject, r.id, TTL)
@@ -225,10 +233,10 @@ func (r *Reservation) renew() {
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	close(r.renewed)
-	r.renewed = nil
+	close(r.running.done)
+	r.running = nil
 	if !r.ended && alive.Load() {
-		r.renewal.Reset(TTL / 3)
+		r.timer.Reset(TTL/3 - time.Since(start))
 	}
 }
 
@@ -253,7 +261,7 @@ func (b *Budget) reserve(ctx context.Context, p *plan, env guard.Env) (*Reservat
 	case env.RequireRedis, errors.Is(err, reservations.ErrRefused), p.needsStore, p.hasLimit(Limit.isBudget):
 	case ctx.Err() != nil:
 		err = context.Cause(ctx)
-	case errors.Is(err, lock.ErrUnavailable):
+	case errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, lag.ErrOverloaded):
 		guard.Reporter(ctx).ReportInBackground(countedLocally, err) // a guard can reserve on another goroutine
 		id, err = p.try(ctx, b.fallback)
 	}

@@ -74,11 +74,15 @@ func WithPrefix(prefix string) Option {
 // A server that stays silent for that long counts as unavailable. The range is one
 // millisecond to one hour, and the default is 500 ms.
 //
+// Time in which the process did not run, as under a CPU limit, extends a wait by up to
+// 3 seconds. A renewal waits until its lease, slot or reservation ends.
+//
 // A call that must connect first can take 1.6 × d. A command that has been sent is not
 // cancelled with its context, so a longer timeout can also delay cancelled calls and
 // Close. It never delays the end of a lease that cannot be renewed.
 //
-// Shorter read and write timeouts of the client apply too, unless d is above the default.
+// Shorter read and write timeouts of the client apply too, except to renewals, unless d is
+// above the default.
 func WithTimeout(d time.Duration) Option {
 	err := base.ErrorIf(d < time.Millisecond || d > time.Hour, "redislock: WithTimeout: %v: must be 1ms to 1h", d)
 	return base.Option(err, func(c *config) { c.timeout = d })

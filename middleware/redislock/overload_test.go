@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
@@ -25,7 +26,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
-func TestExhaustedPoolReturnsErrBusyInTime(t *testing.T) {
+func TestExhaustedPoolReportsOverloadInTime(t *testing.T) {
 	const callers = 1500 // more than batches of 128 can serve in 0.8 s
 	b := startBackend(t)
 	l := open(t, dialPool(t, b.proxy.Addr(), 1), defaultTimeout)
@@ -39,7 +40,8 @@ func TestExhaustedPoolReturnsErrBusyInTime(t *testing.T) {
 			lease, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{})
 			assert.Less(t, time.Since(start), 2*time.Second)
 			if err != nil {
-				assert.ErrorIs(t, err, lock.ErrBusy) // no outage
+				assert.ErrorIs(t, err, lag.ErrOverloaded)
+				assert.NotErrorIs(t, err, lock.ErrBusy, "nobody else wants the key")
 				assert.ErrorContains(t, err, "pool is too small")
 				rejected.Add(1)
 				return
@@ -200,7 +202,7 @@ func TestRequestsWithABodyWaitForAConnection(t *testing.T) {
 	require.Empty(t, s.log.String())
 }
 
-func TestStoresReturnErrBusyIfThePoolIsExhausted(t *testing.T) {
+func TestStoresReportOverloadIfThePoolIsExhausted(t *testing.T) {
 	proxy := redistest.NewProxy(t, redistest.Start(t).Addr())
 	l := open(t, dialPool(t, proxy.Addr(), 1), defaultTimeout)
 	s, recordStore := l.Reservations(), l.Records()
@@ -219,8 +221,8 @@ func TestStoresReturnErrBusyIfThePoolIsExhausted(t *testing.T) {
 		rejected := 0
 		for range cap(errs) {
 			if err := receive(t, errs); err != nil {
-				require.ErrorIs(t, err, lock.ErrBusy, name)
-				require.NotErrorIs(t, err, lock.ErrUnavailable, name)
+				require.ErrorIs(t, err, lag.ErrOverloaded, name)
+				require.NotErrorIs(t, err, lock.ErrBusy, name)
 				rejected++
 			}
 		}

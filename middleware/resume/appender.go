@@ -120,7 +120,11 @@ func (a *appender) awaitBatch(pause bool) {
 
 // store retries an update for one TTL. After that time, readers treat the run as lost.
 func (a *appender) store(u runs.Update) error {
-	for start := time.Now(); ; time.Sleep(retryPause) {
+	start := time.Now()
+	if a.opened.Load() { // The update renews the marker.
+		u.Until = start.Add(a.ttl)
+	}
+	for ; ; time.Sleep(retryPause) {
 		switch err := a.append(context.Background(), u); {
 		case err == nil, errors.Is(err, runs.ErrGap), errors.Is(err, runs.ErrFull), errors.Is(err, runs.ErrClosed),
 			time.Since(start) > a.ttl, !a.opened.Load() && a.queue.endedEmpty():

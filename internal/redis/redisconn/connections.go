@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"syscall"
 	"time"
+
+	"github.com/reqlock/reqlock/internal/base/lag"
 )
 
 const minDropInterval = 100 * time.Millisecond
@@ -52,7 +54,7 @@ func (cs *Connections) dropExcept(keep net.Addr) {
 
 func (cs *Connections) add(conn net.Conn) net.Conn {
 	cs.followMaster(conn)
-	tracked := &trackedConn{Conn: conn, owner: cs, socket: hiddenSocket{}}
+	tracked := &trackedConn{Conn: lag.NewConn(conn), owner: cs, socket: hiddenSocket{}}
 	tracked.received.Store(now())
 	if socket, ok := conn.(syscall.Conn); ok {
 		if raw, err := socket.SyscallConn(); err == nil {
@@ -71,7 +73,7 @@ func (cs *Connections) add(conn net.Conn) net.Conn {
 type connHandle struct{ *trackedConn }
 
 type trackedConn struct {
-	net.Conn
+	*lag.Conn
 	owner  *Connections
 	socket syscall.RawConn // polled by go-redis to detect a closed connection
 	once   sync.Once
@@ -90,7 +92,7 @@ func (c *trackedConn) Close() error {
 // abort closes the connection without the TLS close alert, which could block.
 func (c *trackedConn) abort() {
 	c.once.Do(c.untrack)
-	conn := c.Conn
+	conn := c.Conn.Conn
 	if secured, ok := conn.(*tls.Conn); ok {
 		conn = secured.NetConn()
 	}
@@ -154,6 +156,14 @@ func (c *trackedConn) checkSilence(err error) {
 	sent, roundTrip := c.sent.Load(), c.firstRoundTrip.Load()
 	if roundTrip > 0 && sent > c.owner.silentSince.Load() && now()-sent > 2*roundTrip {
 		c.owner.silentSince.Store(sent)
+	}
+}
+
+// SuspectIdle has the effect of a timeout, for a command that was sent at the given time and
+// still waits for its reply.
+func (cs *Connections) SuspectIdle(sent time.Time) {
+	if at := int64(sent.Sub(epoch)); at > cs.silentSince.Load() {
+		cs.silentSince.Store(at)
 	}
 }
 

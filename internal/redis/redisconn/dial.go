@@ -10,6 +10,8 @@ import (
 
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/go-redis/v9/auth"
+
+	"github.com/reqlock/reqlock/internal/base/lag"
 )
 
 // await runs an application callback and returns when ctx is done at the latest,
@@ -42,17 +44,21 @@ func await[T any](ctx context.Context, name string, callback func() (T, error), 
 	}
 }
 
-// boundDialer limits dials to timeout and adds the connections to conns.
+// boundDialer limits dials to o.DialTimeout and adds the connections to conns.
 // go-redis's own dialer ignores the context during the TLS handshake.
-func boundDialer(o *redis.Options, conns *Connections, timeout time.Duration) {
-	dial := o.Dialer
-	if dial == nil {
-		dial = redis.NewDialer(o)
-	}
+func boundDialer(o *redis.Options, conns *Connections) {
+	appDialer := o.Dialer
 	// The limit is far above the pool size, so that abandoned dials do not block new ones.
 	running := make(chan struct{}, 16*o.PoolSize)
 	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-		ctx, cancel := context.WithTimeout(ctx, timeout)
+		dial, limits := appDialer, withRoomForLag(o)
+		if dial == nil {
+			dial = redis.NewDialer(limits)
+		}
+		// A dialer copies its deadline to the socket, so it gets the latest possible one.
+		dialCtx, abort := context.WithTimeout(context.WithoutCancel(ctx), limits.DialTimeout)
+		defer abort()
+		ctx, cancel := lag.WithTimeout(ctx, o.DialTimeout)
 		defer cancel()
 		select {
 		case running <- struct{}{}:
@@ -61,7 +67,7 @@ func boundDialer(o *redis.Options, conns *Connections, timeout time.Duration) {
 		}
 		conn, err := await(ctx, "dialer", func() (net.Conn, error) {
 			defer func() { <-running }()
-			return dial(ctx, network, addr)
+			return dial(dialCtx, network, addr)
 		}, closeConn)
 		if conns.sentinel && errors.Is(err, redis.ErrClosed) {
 			err = fmt.Errorf("%w: a failover client must stay open until the Locker is closed", err)
@@ -73,6 +79,13 @@ func boundDialer(o *redis.Options, conns *Connections, timeout time.Duration) {
 	}
 }
 
+// withRoomForLag returns the options for go-redis, whose own limit of a dial must not end the dial first.
+func withRoomForLag(o *redis.Options) *redis.Options {
+	extended := *o
+	extended.DialTimeout += lag.MaxExtension
+	return &extended
+}
+
 func closeConn(conn net.Conn) { _ = conn.Close() }
 
 // A DialError means that no connection was opened, so the command was not sent.
@@ -80,6 +93,11 @@ func closeConn(conn net.Conn) { _ = conn.Close() }
 type DialError struct{ Err error }
 
 func (e DialError) Error() string { return e.Err.Error() }
+
+// Is reports whether target is [lag.ErrOverloaded], and overload has ended the dial.
+func (e DialError) Is(target error) bool {
+	return target == lag.ErrOverloaded && errors.Is(e.Err, target)
+}
 
 // A failedConn postpones a dial error until the first read or write. If the dial
 // itself failed, go-redis would log a line for every request of an outage. After
@@ -144,7 +162,7 @@ func (c *credentials) get(ctx context.Context, provider func(context.Context) lo
 	if previous != nil {
 		wait /= 10 // enough for a provider that has cached its token by now
 	}
-	ctx, cancel := context.WithTimeout(ctx, wait)
+	ctx, cancel := lag.WithTimeout(ctx, wait)
 	defer cancel()
 	l, err := await(ctx, "credentials provider", func() (login, error) { return c.call(ctx, provider), nil }, func(login) {})
 	switch {
@@ -182,7 +200,7 @@ func (p boundedProvider) Subscribe(listener auth.CredentialsListener) (auth.Cred
 		credentials auth.Credentials
 		unsubscribe auth.UnsubscribeFunc
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), p.timeout)
+	ctx, cancel := lag.WithTimeout(context.Background(), p.timeout)
 	defer cancel()
 	s, err := await(ctx, "credentials provider", func() (s subscription, err error) {
 		s.credentials, s.unsubscribe, err = p.provider.Subscribe(listener)

@@ -3,7 +3,7 @@
 // An application's own client does not suit a lock. It may wait for seconds, it
 // repeats commands whose outcome is unknown, and other traffic can exhaust its
 // pool and starve a renewal. A derived client has its own pool, sends each command
-// once and bounds every step by a timeout.
+// once and bounds every step by a timeout that grows with the lag of the process.
 package redisconn
 
 import (
@@ -83,12 +83,12 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 	// Each of these features would add a round trip to every new connection.
 	o.DisableIdentity = true
 	o.MaintNotificationsConfig = &maintnotifications.Config{Mode: maintnotifications.ModeDisabled}
-	boundDialer(&o, &e.Connections, e.timeout)
+	boundDialer(&o, &e.Connections)
 	e.credentials.bound(&o)
 	for _, f := range adjust {
 		f(&o)
 	}
-	client := e.newClient(&o)
+	client := e.newClient(withRoomForLag(&o))
 	e.clients.Store(client, nil)
 	return client
 }
@@ -118,9 +118,9 @@ func NewClusterClient(app *redis.ClusterOptions, timeout time.Duration, onNode f
 	logins := &credentials{lifetime: context.Background(), timeout: timeout}
 	o.NewClient = func(nodeOptions *redis.Options) *redis.Client {
 		onNode(*nodeOptions)
-		boundDialer(nodeOptions, new(Connections), timeout)
+		boundDialer(nodeOptions, new(Connections))
 		logins.bound(nodeOptions)
-		return app.NewClient(nodeOptions)
+		return app.NewClient(withRoomForLag(nodeOptions))
 	}
 	o.ReadOnly, o.RouteByLatency, o.RouteRandomly = false, false, false
 	o.ContextTimeoutEnabled = true

@@ -26,7 +26,7 @@ var errTooSlow = fmt.Errorf("slots: %w: the store has responded too late", lock.
 // A session is the queue of a shared pool. It sends the changes of this process to the Store, one
 // Update at a time. The Store expires whole sessions, so one Update renews any number of tickets.
 //
-// If the result of an Update is unknown, the session does not repeat the Update. The next Update
+// If the result of an Update stays unknown, the session does not repeat the Update. The next Update
 // is a Reset that lists the whole state.
 type session struct {
 	pool     *Pool
@@ -87,6 +87,7 @@ func (s *session) run() {
 	for {
 		sent, ttl, last := time.Now(), s.ttl, s.closed
 		u := s.nextUpdate()
+		u.Until, u.Failed = s.validUntil, s.attemptFailed
 		mu.Unlock()
 		reply, err := s.registry.store.Sync(s.pool.Stats.Name, u)
 		mu.Lock()
@@ -104,7 +105,7 @@ func (s *session) run() {
 		case s.pool.waiting > 0, err != nil:
 			s.sleep(pollInterval)
 		default:
-			s.sleep(min(renewInterval, s.ttl/3))
+			s.sleep(min(renewInterval, s.ttl/3) - time.Since(sent))
 		}
 	}
 }
@@ -192,6 +193,14 @@ func (s *session) apply(u Update, sent, validUntil time.Time, reply Reply, err e
 	return nil
 }
 
+// attemptFailed implements Update.Failed. Only holders need a slow Update.
+func (s *session) attemptFailed(err error) (proceed bool) {
+	s.pool.mu.Lock()
+	defer s.pool.mu.Unlock()
+	s.rejectWaiting(err)
+	return len(s.tickets) > 0 && !s.closed && time.Now().Before(s.validUntil)
+}
+
 func (s *session) rejectWaiting(err error) {
 	for _, t := range s.tickets {
 		if !t.holds() {
@@ -254,6 +263,11 @@ type Update struct {
 	Holders  []Entry // with Reset: slots that are in use, which the Store accepts even above Size
 	Leaves   []uint64
 	Arrivals []Entry
+
+	// The Update renews the slots that are held, so Sync waits for a slow reply until they expire.
+	// It calls Failed whenever the usual timeout has passed, and gives up if Failed returns false.
+	Until  time.Time
+	Failed func(error) (proceed bool)
 }
 
 // An Entry is a ticket as the Store sees it.

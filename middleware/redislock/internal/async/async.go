@@ -8,14 +8,17 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 )
 
 // Poll reports whether done becomes true within about d. It is for rare, short waits
 // that do not justify a signal on a hot path.
 func Poll(ctx context.Context, d time.Duration, done func() bool) bool {
-	for deadline := time.Now().Add(d); !done(); {
-		if time.Now().After(deadline) || !base.Sleep(ctx, 2*time.Millisecond) {
-			return false
+	ctx, cancel := lag.WithTimeout(ctx, d)
+	defer cancel()
+	for !done() {
+		if !base.Sleep(ctx, 2*time.Millisecond) {
+			return done()
 		}
 	}
 	return true

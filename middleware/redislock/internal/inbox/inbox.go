@@ -26,6 +26,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/async"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
 )
@@ -70,7 +71,7 @@ func (r *Recipient) Drain() {
 
 // A Server is what an inbox needs from its Redis server.
 type Server interface {
-	CheckRestart(timeout time.Duration) error
+	CheckRestart(ctx context.Context) error
 	WarnOnce(topic string, err error)
 }
 
@@ -284,10 +285,12 @@ func (in *Inbox) run() {
 
 // receive subscribes and delivers messages until the connection fails.
 func (in *Inbox) receive() error {
-	if err := in.server.CheckRestart(in.hub.Timeouts.Call); err != nil {
+	check, endCheck := lag.WithTimeout(in.ctx, in.hub.Timeouts.Call)
+	defer endCheck()
+	if err := in.server.CheckRestart(check); err != nil {
 		return wire.UnsentError{Err: err}
 	}
-	ctx, cancel := context.WithTimeout(in.ctx, in.hub.Timeouts.Call)
+	ctx, cancel := lag.WithTimeout(in.ctx, in.hub.Timeouts.Call)
 	defer cancel()
 	sub := in.client.Subscribe(ctx)
 	closeSub := func() { _ = sub.Close() }
@@ -346,7 +349,7 @@ func (in *Inbox) checkRights() error {
 // tryPubSub runs rights.lua and returns its two error texts. ran is false if the
 // script did not run.
 func (in *Inbox) tryPubSub() (numsub, publish string, ran bool) {
-	ctx, cancel := context.WithTimeout(in.ctx, in.hub.Timeouts.Call)
+	ctx, cancel := lag.WithTimeout(in.ctx, in.hub.Timeouts.Call)
 	defer cancel()
 	reply, err := in.client.Eval(ctx, wire.Source(files, "rights.lua"), nil, in.Channel).StringSlice()
 	if err != nil || len(reply) != 2 {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/async"
@@ -24,6 +25,8 @@ var (
 	errGracePeriod = fmt.Errorf("redislock: %w: Redis has restarted and may have lost the key's holder", lock.ErrUnavailable)
 	errSuperseded  = fmt.Errorf("%w by a newer call", lock.ErrInterrupted)
 	errGrantedLate = wire.Unavailable(errors.New("the lock was granted after more than its TTL"))
+	errOverloaded  = wire.Unavailable(lag.ErrOverloaded)
+	errStillHeld   = wire.Unavailable(errors.New("an earlier attempt of this process may still hold the key"))
 	errAbandoned   = wire.Unavailable(errors.New("the token was abandoned"))
 
 	// errLeft means that a call ended for a reason that applies only to that call. Calls
@@ -71,7 +74,7 @@ func (ls *lease) contend(ctx context.Context) (err error) {
 			}
 		}
 		if r.code == noResult {
-			if r, err = backend.acquire(ctx, ls, max(time.Until(ls.deadline), ls.locker.env.Timeouts.Call)); err != nil {
+			if r, err = ls.attempt(ctx, max(time.Until(ls.deadline), ls.locker.env.Timeouts.Call)); err != nil {
 				return err
 			}
 		}
@@ -98,6 +101,31 @@ func (ls *lease) contend(ctx context.Context) (err error) {
 		}
 	}
 	return err
+}
+
+// attempt sends one acquire. If an abandoned token of this process may have caused a rejection,
+// attempt waits for the removal of that token and sends the acquire again.
+func (ls *lease) attempt(ctx context.Context, maxWait time.Duration) (acquireResult, error) {
+	l := ls.locker
+	cleanups := l.backend.cleaning(ls)
+	r, err := l.backend.acquire(ctx, ls, maxWait)
+	rejected := r.code == sameWork || (r.code == busy && !r.inGrace)
+	if err != nil || !rejected || len(cleanups) == 0 {
+		return r, err
+	}
+	timeout, cancel := lag.WithTimeout(ctx, l.env.Timeouts.Call)
+	defer cancel()
+	for _, done := range cleanups {
+		select {
+		case <-done:
+		case <-timeout.Done():
+			if timeout.Err() == lag.ErrOverloaded {
+				return r, errOverloaded
+			}
+			return r, cmp.Or(context.Cause(ctx), errStillHeld)
+		}
+	}
+	return l.backend.acquire(ctx, ls, maxWait)
 }
 
 // longEnough reports whether a lease that ends at until leaves time for a renewal.
@@ -162,14 +190,14 @@ func (ls *lease) grantAfter(sent time.Time, fence uint64) acquireResult {
 // fail removes a head that did not get the lock from both queues.
 //
 // An outage also fails the calls behind it, which would otherwise discover the outage
-// one after another. A grace period does not, because those calls may wait longer.
+// one after another. A grace period and overload do not, because those calls may wait longer.
 // A SameError applies to all calls that wait for this call's first result.
 func (ls *lease) fail(err error) {
 	ls.locker.backend.unregister(ls)
 	if ls.enqueued || ls.uncertain {
 		ls.locker.backend.abandon(ls, ls.tombstoneIfNeeded())
 	}
-	if errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, errGracePeriod) {
+	if errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, errGracePeriod) && !errors.Is(err, lag.ErrOverloaded) {
 		ls.turn.Fail(err)
 	} else {
 		ls.turn.Pass()
@@ -184,18 +212,30 @@ func (ls *lease) fail(err error) {
 const subscribeWait = 100 * time.Millisecond
 
 // openInboxes opens the servers' inboxes concurrently and waits at most timeout.
-func openInboxes(ctx context.Context, env *node.Env, timeout time.Duration, servers ...*node.Server) (err error) {
+func openInboxes(ctx context.Context, env *node.Env, timeout time.Duration, servers ...*node.Server) error {
 	var opening []<-chan struct{}
 	for _, srv := range servers {
 		if done := srv.Inbox.Open(); done != nil {
 			opening = append(opening, done)
 		}
 	}
-	deadline := time.Now().Add(timeout)
-	for _, done := range opening {
-		err = cmp.Or(err, env.Sleep(ctx, time.Until(deadline), done))
+	if len(opening) == 0 {
+		return nil
 	}
-	return err
+	wait, cancel := lag.WithTimeout(env.Lifetime, timeout)
+	defer cancel()
+	for _, done := range opening {
+		select {
+		case <-done:
+		case <-wait.Done():
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	if env.Closed() {
+		return wire.ErrClosed
+	}
+	return nil
 }
 
 // sharedTry serves a call that does not wait. Calls that arrive before the command is
@@ -223,7 +263,7 @@ func (l *Locker) sharedTry(ctx context.Context, key string, o lock.Options) (*le
 
 // try sends one acquire, which neither joins nor overtakes the queue in Redis.
 func (ls *lease) try(ctx context.Context) error {
-	r, err := ls.locker.backend.acquire(ctx, ls, ls.locker.env.Timeouts.Call)
+	r, err := ls.attempt(ctx, ls.locker.env.Timeouts.Call)
 	switch {
 	case err != nil:
 	case r.code == granted:

@@ -22,6 +22,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore/listing"
 	"github.com/reqlock/reqlock/internal/lockcore/turn"
 	"github.com/reqlock/reqlock/internal/redis/redislist"
@@ -44,12 +45,15 @@ type backend interface {
 	// abandon removes the lease's token from the lock and the queue in the background.
 	// The token must not be used again, and Redis refuses it for the tombstone time.
 	abandon(ls *lease, tombstone time.Duration)
+	// cleaning returns a channel for each server that must still remove an abandoned token
+	// of the lease's key: see [node.Server.Cleaning].
+	cleaning(ls *lease) []<-chan struct{}
 	// interrupt asks the holder to stop, and reports whether there is one.
 	interrupt(ctx context.Context, keys *keyNames) (bool, error)
 
 	// locate and extend implement renew.Config.
 	locate(ls *lease) *node.Server
-	extend(srv *node.Server, batch []*lease, timeout time.Duration) []renew.Status
+	extend(srv *node.Server, batch []*lease, timeout time.Duration, until time.Time) []renew.Status
 
 	// addressInbox opens and returns the inbox through which other processes can reach
 	// the lease. It returns nil if there is none.
@@ -84,6 +88,7 @@ type Locker struct {
 	directHolders sync.Map // key → *lease, for holders that bypassed the key's local queue
 	renewals      *renew.Scheduler[*lease]
 	acquiring     async.Group
+	load          lag.Gauge
 }
 
 // A queueKey names a local queue. group is empty except for direct calls: see intent.
@@ -126,6 +131,9 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (_ loc
 	}
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
+	}
+	if l.load.Overloaded() {
+		return nil, errOverloaded
 	}
 	if l.env.Closed() || !l.acquiring.Enter() {
 		return nil, wire.ErrClosed

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/lockcore/turn"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -156,6 +157,15 @@ func (b *queueBackend) abandon(ls *lease, tombstone time.Duration) {
 	}
 }
 
+func (b *queueBackend) cleaning(ls *lease) []<-chan struct{} {
+	if srv := b.Next(ls.keys.lock, nil, nil); srv != nil {
+		if done := srv.Cleaning(ls.keys.lock); done != nil {
+			return []<-chan struct{}{done}
+		}
+	}
+	return nil
+}
+
 func (b *queueBackend) interrupt(ctx context.Context, keys *keyNames) (bool, error) {
 	c := keys.interruptCall(b.Env)
 	if err := b.Do(ctx, b.Env.Timeouts.Call, c); err != nil {
@@ -169,8 +179,8 @@ func (b *queueBackend) locate(ls *lease) *node.Server {
 	return ls.server
 }
 
-func (b *queueBackend) extend(srv *node.Server, batch []*lease, timeout time.Duration) []renew.Status {
-	calls := extendOn(srv, batch, timeout, func(ls *lease) wire.Command {
+func (b *queueBackend) extend(srv *node.Server, batch []*lease, timeout time.Duration, until time.Time) []renew.Status {
+	calls := extendOn(srv, batch, timeout, until, func(ls *lease) wire.Command {
 		k := &ls.keys
 		return extendScript.Command(&k.lock, &k.fence, &k.interrupt, &ls.token, ls.ttlMillis(), ls.fenceLifeMillis(), ls.heldMicros())
 	})
@@ -284,10 +294,15 @@ func (ls *lease) awaitFirstResult(ctx context.Context) error {
 	if base.IsClosed(outage) {
 		return wire.ErrNoResponse
 	}
+	if ls.hasFirstResult() {
+		return ls.firstErr
+	}
+	timeout, cancel := lag.WithTimeout(context.Background(), ls.locker.env.Timeouts.Call)
+	defer cancel()
 	select {
 	case <-ls.firstResult:
 		return ls.firstErr
-	case <-time.After(ls.locker.env.Timeouts.Call):
+	case <-timeout.Done():
 		return nil
 	case <-outage:
 		return wire.ErrNoResponse

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/inbox"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/node"
@@ -70,6 +71,15 @@ func (q *quorumBackend) abandon(ls *lease, tombstone time.Duration) {
 	for _, srv := range q.Members {
 		ls.abandonOn(srv, quorumLeaveScript, ls.token, tombstone)
 	}
+}
+
+func (q *quorumBackend) cleaning(ls *lease) (cleanups []<-chan struct{}) {
+	for _, srv := range q.Members {
+		if done := srv.Cleaning(ls.keys.lock); done != nil {
+			cleanups = append(cleanups, done)
+		}
+	}
+	return cleanups
 }
 
 // interrupt waits for all members, because a late command would hit the next holder.
@@ -183,11 +193,11 @@ func (vs votes) count(match func(*vote) bool) (n int) {
 	return n
 }
 
-func known(v *vote) bool    { return v != nil && v.status != renew.Unknown }
-func yes(v *vote) bool      { return v != nil && v.status == renew.Owned }
-func no(v *vote) bool       { return known(v) && !yes(v) }
-func inFlight(v *vote) bool { return v == nil || v.Uncertain }
-func poolBusy(v *vote) bool { return errors.Is(v.Err, lock.ErrBusy) }
+func known(v *vote) bool      { return v != nil && v.status != renew.Unknown }
+func yes(v *vote) bool        { return v != nil && v.status == renew.Owned }
+func no(v *vote) bool         { return known(v) && !yes(v) }
+func inFlight(v *vote) bool   { return v == nil || v.Uncertain }
+func overloaded(v *vote) bool { return errors.Is(v.Err, lag.ErrOverloaded) }
 
 // validGrant excludes a grant that ignored the grace period after a restart.
 func validGrant(v *vote) bool { return yes(v) && !v.ServerRestarted() }
@@ -199,6 +209,9 @@ func (q *quorumBackend) decided(vs votes) bool {
 
 // unavailable returns the error for a poll in which too few members voted.
 func (q *quorumBackend) unavailable(vs votes) error {
+	if vs.count(known)+vs.count(overloaded) >= q.Majority && vs.count(overloaded) > 0 {
+		return wire.ErrPoolBusy
+	}
 	var reasons []string
 	for member, v := range vs {
 		switch {
@@ -216,10 +229,10 @@ func (q *quorumBackend) unavailable(vs votes) error {
 type tally [renew.Missing + 1]int
 
 // extend sends the batch to all members, and returns when every lease is decided.
-func (q *quorumBackend) extend(_ *node.Server, batch []*lease, timeout time.Duration) []renew.Status {
+func (q *quorumBackend) extend(_ *node.Server, batch []*lease, timeout time.Duration, until time.Time) []renew.Status {
 	results := make(chan []*node.Call, len(q.Members))
 	for member := range q.Members {
-		q.extendMember(member, batch, timeout, results)
+		q.extendMember(member, batch, timeout, until, results)
 	}
 	tallies, statuses := make([]tally, len(batch)), make([]renew.Status, len(batch))
 	for n := len(q.Members); n > 0 && slices.Contains(statuses, renew.Unknown); n-- {
@@ -233,8 +246,8 @@ func (q *quorumBackend) extend(_ *node.Server, batch []*lease, timeout time.Dura
 
 // extendMember sends exactly one value on results. It skips a slow member whose renewal
 // connections are all in use, because releases need the rest of that pool.
-func (q *quorumBackend) extendMember(member int, batch []*lease, timeout time.Duration, results chan<- []*node.Call) {
-	if q.extending[member].Add(1) > node.RenewalConns || !q.Running.Enter() {
+func (q *quorumBackend) extendMember(member int, batch []*lease, timeout time.Duration, until time.Time, results chan<- []*node.Call) {
+	if q.extending[member].Add(1) > node.PatientConns+node.RenewalConns || !q.Running.Enter() {
 		q.extending[member].Add(-1)
 		results <- nil
 		return
@@ -245,7 +258,7 @@ func (q *quorumBackend) extendMember(member int, batch []*lease, timeout time.Du
 	go func() {
 		defer q.Running.Leave()
 		defer q.extending[member].Add(-1)
-		calls := extendOn(q.Members[member], batch, timeout, func(ls *lease) wire.Command {
+		calls := extendOn(q.Members[member], batch, timeout, until, func(ls *lease) wire.Command {
 			var lastFence any = "" // a fence makes the member restore a missing lock
 			if ls.members.missing[member].Load() {
 				lastFence = ls.fence - uint64(ls.handoffs) + FenceBlock - 1

@@ -67,8 +67,6 @@ func (a *attempt) run(ctx context.Context, maxWait time.Duration) (r acquireResu
 		return r, cmp.Or(context.Cause(ctx), err)
 	case held || voted >= q.Majority:
 		return a.busyResult(), nil
-	case voted+a.votes.count(poolBusy) >= q.Majority:
-		return r, wire.ErrPoolBusy
 	default:
 		return r, q.unavailable(a.votes)
 	}

@@ -147,11 +147,11 @@ func parseStatus(reply any) renew.Status {
 }
 
 // extendOn renews a batch on one server in one round trip.
-func extendOn(srv *node.Server, batch []*lease, timeout time.Duration, command func(*lease) wire.Command) []*node.Call {
+func extendOn(srv *node.Server, batch []*lease, timeout time.Duration, until time.Time, command func(*lease) wire.Command) []*node.Call {
 	calls := make([]*node.Call, len(batch))
 	for i, ls := range batch {
 		calls[i] = &node.Call{Key: ls.keys.lock, Build: func(*node.Call) wire.Command { return command(ls) }}
 	}
-	srv.SendNow(batch[0].ctx, timeout, calls)
+	srv.Renew(batch[0].ctx, timeout, until, calls)
 	return calls
 }

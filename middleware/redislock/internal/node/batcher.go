@@ -38,8 +38,10 @@ type batcher struct {
 	limit  int // maximum number of concurrent round trips
 	size   int // maximum number of calls per round trip
 
+	patient bool // whether the calls are patient renewals, which bypass the circuit breaker
+
 	calls   atomic.Int32 // number of calls that are queued or in flight
-	waiters sync.Pool    // of *waiter
+	waiters sync.Pool    // of Call.done; a channel receives one value per call, which Send takes
 
 	mu         sync.Mutex
 	queue      list.List // of *Call, oldest first
@@ -48,21 +50,15 @@ type batcher struct {
 	busyUntil  time.Time
 }
 
-// A waiter holds what a queued call waits on. It can be reused, because done receives at
-// most one value per call, and Send always takes that value.
-type waiter struct {
-	done  chan error
-	timer *time.Timer
-}
-
 // Send sends c and stores the result in c. An error means that nothing was sent.
 //
 // maxWait, ctx and the circuit breaker end only the wait for a connection. A call that
-// has been sent runs to its end, which takes at most Timeouts.Call plus the time of
-// a restart check.
+// has been sent runs to its end, which takes at most Timeouts.Call plus the lag and
+// the time of a restart check.
 func (srv *Server) Send(ctx context.Context, maxWait time.Duration, c *Call) (err error) {
 	c.Server, c.done = srv, nil
-	breakerOpen := srv.Breaker.Open.Done()
+	b := srv.batchers[c.Op]
+	breakerOpen := b.breakerOpen()
 	if base.IsClosed(breakerOpen) {
 		return srv.Breaker.Err()
 	}
@@ -70,22 +66,21 @@ func (srv *Server) Send(ctx context.Context, maxWait time.Duration, c *Call) (er
 		return wire.ErrClosed
 	}
 	defer srv.running.Leave()
-	b := srv.batchers[c.Op]
 	b.calls.Add(1)
 	defer b.calls.Add(-1)
-	w := b.enqueue(c)
-	if w == nil {
+	queued := b.enqueue(c)
+	if !queued {
 		defer b.releaseSlot()
 		b.send([]*Call{c})
 		return nil
 	}
-	defer b.waiters.Put(w)
-	w.timer.Reset(maxWait)
-	defer w.timer.Stop()
+	defer b.waiters.Put(c.done)
+	timeout := srv.timeouts.Get(maxWait)
+	defer srv.timeouts.Put(timeout)
 	select {
 	case err := <-c.done:
 		return err
-	case <-w.timer.C:
+	case <-timeout.Done():
 		err = wire.ErrPoolBusy
 	case <-breakerOpen:
 		err = srv.Breaker.Err()
@@ -100,8 +95,16 @@ func (srv *Server) Send(ctx context.Context, maxWait time.Duration, c *Call) (er
 	return <-c.done
 }
 
-// enqueue queues c, or takes a free slot and returns nil.
-func (b *batcher) enqueue(c *Call) *waiter {
+// breakerOpen returns a channel that is closed when the circuit breaker rejects the batcher's calls.
+func (b *batcher) breakerOpen() <-chan struct{} {
+	if b.patient {
+		return nil
+	}
+	return b.server.Breaker.Open.Done()
+}
+
+// enqueue queues c, or takes a free slot and returns false.
+func (b *batcher) enqueue(c *Call) (queued bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	now := time.Now()
@@ -110,15 +113,15 @@ func (b *batcher) enqueue(c *Call) *waiter {
 	}
 	if b.running < b.limit && now.After(b.busyUntil) {
 		b.running++
-		return nil
+		return false
 	}
-	w, ok := b.waiters.Get().(*waiter)
+	done, ok := b.waiters.Get().(chan error)
 	if !ok {
-		w = &waiter{make(chan error, 1), time.NewTimer(b.server.env.Timeouts.Call)}
+		done = make(chan error, 1)
 	}
-	c.done, c.queued = w.done, b.queue.PushBack(c)
+	c.done, c.queued = done, b.queue.PushBack(c)
 	b.startSender()
-	return w
+	return true
 }
 
 // dequeue removes c from the queue. It returns false if a batch has already taken c.
@@ -194,8 +197,8 @@ func (b *batcher) collect() []*Call {
 	for b.queue.Len() > 0 && len(batch) < b.size {
 		c := b.queue.Remove(b.queue.Front()).(*Call)
 		c.queued = nil
-		if breaker := b.server.Breaker; breaker.Open.IsSet() {
-			c.done <- breaker.Err()
+		if base.IsClosed(b.breakerOpen()) {
+			c.done <- b.server.Breaker.Err()
 		} else {
 			batch = append(batch, c)
 		}
@@ -244,26 +247,4 @@ func (srv *Server) runCombined(ctx context.Context, client redisconn.Sender, cal
 		}
 	}
 	return remaining
-}
-
-// sharedDeadline lets round trips that start at almost the same time use one context.
-// A context for each round trip would cost five allocations and a timer.
-type sharedDeadline struct{ latest atomic.Pointer[deadline] }
-
-type deadline struct {
-	ctx    context.Context
-	cancel context.CancelFunc // never called, because the context can have users until it expires
-	at     time.Time
-}
-
-// after returns a context that expires after timeout, or up to 1 % earlier.
-func (s *sharedDeadline) after(timeout time.Duration) context.Context {
-	at := time.Now().Add(timeout)
-	d := s.latest.Load()
-	if d == nil || d.at.After(at) || at.Sub(d.at) > timeout/100 {
-		d = &deadline{at: at}
-		d.ctx, d.cancel = context.WithDeadline(context.Background(), at)
-		s.latest.Store(d)
-	}
-	return d.ctx
 }

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -10,6 +11,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/async"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
@@ -209,6 +211,8 @@ func (p *prober) probe() error {
 		err = p.send() // a single connection may have been closed
 	}
 	switch {
+	case errors.Is(err, lag.ErrOverloaded) && lag.Congested():
+		return nil
 	case wire.IsLocal(err) && err != wire.ErrRestarted:
 		return err
 	case !wire.IsUnreachable(err):
@@ -225,7 +229,7 @@ func (p *prober) probe() error {
 func (p *prober) send() error {
 	p.connected.Store(false)
 	c := &Call{Build: func(*Call) wire.Command { return probeScript.Command() }}
-	p.server.exec(p.client, p.server.env.Timeouts.Call, []*Call{c})
+	p.server.execWithin(p.client, p.server.env.Timeouts.Call, []*Call{c})
 	if c.Outcome.Replied() {
 		p.server.Breaker.RecordReply()
 		p.server.Inbox.CheckConnection() // the failure behind this probe may have hit the subscription too

@@ -23,7 +23,7 @@ type Op int
 
 // Kinds of calls.
 const (
-	opUnbatched Op = iota // renewals, clean-up and probes
+	opUnbatched Op = iota // lease renewals, clean-up and probes
 	OpAcquire
 	OpInterrupt
 	OpRelease
@@ -37,6 +37,7 @@ const (
 	OpAppendLog
 	OpReadLog
 	OpSyncSlots
+	opPatient // see SendPatiently
 	numOps
 )
 
@@ -64,7 +65,8 @@ type Call struct {
 	Uncertain bool // some attempt got no reply, so it may have run or may still run
 
 	command  wire.Command
-	restarts int64 // the server's restart count when command was built
+	restarts int64     // the server's restart count when command was built
+	until    time.Time // end of a patient call
 
 	// State of a call that waits in a batcher.
 	queued *list.Element
@@ -109,7 +111,11 @@ func (c *Call) needsRetry() bool {
 // the batchers and the circuit breaker, so that nothing delays a renewal or a
 // clean-up. ctx is used only for events.
 func (srv *Server) SendNow(ctx context.Context, timeout time.Duration, calls []*Call) {
-	srv.exec(srv.holder, timeout, calls)
+	srv.execWithin(srv.holder, timeout, calls)
+	srv.reportWorst(ctx, calls)
+}
+
+func (srv *Server) reportWorst(ctx context.Context, calls []*Call) {
 	worst := &Call{Outcome: wire.Done}
 	for _, c := range calls {
 		if c.Outcome < wire.Redirected {
@@ -119,9 +125,16 @@ func (srv *Server) SendNow(ctx context.Context, timeout time.Duration, calls []*
 	srv.Report(ctx, worst)
 }
 
+// execWithin is exec with a timeout. It returns the time that it took, without the lag.
+func (srv *Server) execWithin(client redisconn.Sender, timeout time.Duration, calls []*Call) time.Duration {
+	ctx := srv.timeouts.Get(timeout)
+	defer srv.timeouts.Put(ctx)
+	srv.exec(ctx, client, calls)
+	return timeout - ctx.Remaining()
+}
+
 // exec makes one attempt at each of the calls, of which there must be at least one.
-func (srv *Server) exec(client redisconn.Sender, timeout time.Duration, calls []*Call) {
-	ctx := srv.deadlines.after(timeout)
+func (srv *Server) exec(ctx context.Context, client redisconn.Sender, calls []*Call) {
 	for _, c := range calls {
 		c.Server, c.Sent, c.restarts = srv, time.Now(), srv.restarts.count.Load()
 		c.FirstSent = cmp.Or(c.FirstSent, c.Sent)
@@ -223,23 +236,29 @@ func (srv *Server) retryWindow() time.Duration { return srv.env.Timeouts.Step / 
 // After a timeout, the calls get one more attempt if the server responds on another
 // connection, because then only their own connection was silent.
 func (b *batcher) send(calls []*Call) {
+	if b.patient {
+		b.sendPatiently(calls)
+		return
+	}
 	start, limits := time.Now(), b.server.env.Timeouts
-	calls, outcome, unreachable := b.attempt(limits.Call, calls)
+	var elapsed time.Duration // without the lag
+	calls, outcome, unreachable := b.attempt(&elapsed, calls)
 	for attempts, repeats := 1, 0; len(calls) > 0 && repeats < 2; attempts++ {
 		if attempts >= immediateAttempts {
 			time.Sleep(retryPause)
+			elapsed += retryPause
 		}
-		elapsed, previous := time.Since(start), outcome
 		if elapsed > b.server.retryWindow() || attempts == maxAttempts {
 			break
 		}
-		calls, outcome, unreachable = b.attempt(limits.Call-elapsed, calls)
+		previous := outcome
+		calls, outcome, unreachable = b.attempt(&elapsed, calls)
 		if outcome == previous && outcome != wire.Unknown && outcome != wire.Stale {
 			repeats++
 		}
 	}
-	if wait := limits.Step / 5; wire.IsTimeout(unreachable) && time.Since(start)+wait < limits.Call && b.server.Breaker.serverResponds(wait) {
-		calls, _, unreachable = b.attempt(limits.Call-time.Since(start), calls)
+	if wait := limits.Step / 5; wire.IsTimeout(unreachable) && elapsed+wait < limits.Call && b.server.Breaker.serverResponds(wait) {
+		calls, _, unreachable = b.attempt(&elapsed, calls)
 	}
 	if unreachable != nil {
 		b.server.Breaker.RecordFailure(start, unreachable) // before the next batch is taken
@@ -250,14 +269,15 @@ func (b *batcher) send(calls []*Call) {
 }
 
 // attempt sends the calls once and completes those that need no retry. It returns the
-// others with their worst outcome, and an error if no call reached the server.
-func (b *batcher) attempt(timeout time.Duration, calls []*Call) (retry []*Call, worst wire.Outcome, unreachable error) {
+// others with their worst outcome, and an error if no call reached the server. elapsed is
+// the used part of Timeouts.Call, and attempt adds its own time.
+func (b *batcher) attempt(elapsed *time.Duration, calls []*Call) (retry []*Call, worst wire.Outcome, unreachable error) {
 	srv := b.server
-	if timeout, err := b.prepare(calls[0].Op, timeout); err != nil {
+	if timeout, err := b.prepare(calls[0].Op, elapsed); err != nil {
 		srv.CheckFailover(err)
 		failAll(calls, wire.UnsentError{Err: err})
 	} else {
-		srv.exec(b.client, timeout, calls)
+		*elapsed += srv.execWithin(b.client, timeout, calls)
 	}
 	worst, unreachable = wire.Done, calls[0].Err
 	for _, c := range calls {
@@ -280,13 +300,20 @@ func (b *batcher) attempt(timeout time.Duration, calls []*Call) (retry []*Call, 
 // for the command. A server that has just replied, however slowly, gets at least one
 // Timeouts.Step. After the first check it gets the whole timeout, because connections
 // must still be opened.
-func (b *batcher) prepare(op Op, timeout time.Duration) (time.Duration, error) {
-	if op != OpAcquire && op != OpInterrupt {
+func (b *batcher) prepare(op Op, elapsed *time.Duration) (time.Duration, error) {
+	srv := b.server
+	timeout := srv.env.Timeouts.Call - *elapsed
+	if (op != OpAcquire && op != OpInterrupt) || srv.restartChecked() {
 		return timeout, nil
 	}
-	start, first := time.Now(), b.server.restarts.checkedAt.Load() == neverChecked
-	if err := b.server.CheckRestart(timeout); err != nil || first {
+	first := srv.restarts.checkedAt.Load() == neverChecked
+	ctx := srv.timeouts.Get(timeout)
+	defer srv.timeouts.Put(ctx)
+	err := srv.CheckRestart(ctx)
+	left := ctx.Remaining()
+	*elapsed += timeout - left
+	if err != nil || first {
 		return timeout, err
 	}
-	return max(timeout-time.Since(start), min(timeout, b.server.env.Timeouts.Step)), nil
+	return max(left, min(timeout, srv.env.Timeouts.Step)), nil
 }

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
@@ -203,23 +204,27 @@ func (srv *Server) InheritGrace(from *Server) {
 
 // CheckRestart checks for a restart, unless no connection has been closed since the
 // last check.
-func (srv *Server) CheckRestart(timeout time.Duration) error {
-	if srv.restarts.checkedAt.Load() == srv.Endpoint.ClosedCount() {
+func (srv *Server) CheckRestart(ctx context.Context) error {
+	if srv.restartChecked() {
 		return nil
 	}
 	select {
 	case result := <-srv.sharedRestartCheck():
 		return result.Err
-	case <-time.After(timeout):
-		return context.DeadlineExceeded
+	case <-ctx.Done():
+		return ctx.Err()
 	}
+}
+
+func (srv *Server) restartChecked() bool {
+	return srv.restarts.checkedAt.Load() == srv.Endpoint.ClosedCount()
 }
 
 // sharedRestartCheck runs one check for all concurrent callers. It retries quick
 // failures, because the pool may hold more connections that the server has closed.
 func (srv *Server) sharedRestartCheck() <-chan singleflight.Result {
 	return srv.restarts.checking.DoChan("", func() (any, error) {
-		ctx, cancel := context.WithTimeout(context.WithValue(context.Background(), checkingKey{}, true), srv.env.Timeouts.Call)
+		ctx, cancel := lag.WithTimeout(context.WithValue(context.Background(), checkingKey{}, true), srv.env.Timeouts.Call)
 		defer cancel()
 		for start, attempts := time.Now(), 1; ; attempts++ {
 			closed := srv.Endpoint.ClosedCount()

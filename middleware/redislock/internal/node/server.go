@@ -12,6 +12,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/async"
@@ -20,7 +21,7 @@ import (
 )
 
 const (
-	// RenewalConns is the number of connections that are reserved for lease renewals.
+	// RenewalConns is the number of connections that are reserved for ordinary lease renewals.
 	RenewalConns = 4
 
 	maxStreamReaders = 256
@@ -66,7 +67,8 @@ type Server struct {
 	batchers     [numOps]*batcher
 	restarts     restartDetector
 	cleaner      cleaner
-	deadlines    sharedDeadline
+	patient      *patientPool
+	timeouts     lag.Pool
 	scripts      sync.Map    // set of the *wire.Script values that the server has cached
 	running      async.Group // round trips and background tasks
 	panicLog     sync.Once
@@ -103,9 +105,12 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	addBatcher(logs, logConns, maxLogBatch, OpReadLog)
 	addBatcher(e.WithHooks(e.NewClient(slotConns)), slotConns, maxSlotBatch, OpSyncSlots)
 
+	srv.patient = newPatientPool(env, e)
+	srv.batchers[opPatient] = &batcher{server: srv, limit: RenewalConns, size: maxPatientBatch, patient: true}
+
 	srv.restarts.client = acquireClient
 	srv.restarts.checkedAt.Store(neverChecked)
-	srv.cleaner = cleaner{server: srv, wake: make(chan struct{}, 1)}
+	srv.cleaner = cleaner{server: srv, wake: make(chan struct{}, 1), latest: make(map[string]chan struct{})}
 	srv.Breaker = NewBreaker(srv.Health, newProber(srv).probe)
 	srv.Breaker.beforeClose = srv.cleaner.flush // abandoned tokens block their keys until the cleaner has run
 	srv.Inbox = inbox.New(&env.Inboxes, srv, acquireClient)
@@ -117,14 +122,13 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 func (srv *Server) Start() {
 	srv.running.Go(func() { srv.Endpoint.WatchMaster(srv.env.Lifetime) })
 	srv.warmUp(func(context.Context) error { return (<-srv.sharedRestartCheck()).Err })
-	for range 2 { // one for a release, one for a renewal
-		srv.warmUp(func(ctx context.Context) error { return srv.holderClient.Ping(ctx).Err() })
-	}
+	srv.warmUp(func(ctx context.Context) error { return srv.holderClient.Ping(ctx).Err() })
+	srv.warmUp(srv.patient.ping)
 }
 
 func (srv *Server) warmUp(send func(context.Context) error) {
 	srv.running.Go(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), srv.env.Timeouts.Call)
+		ctx, cancel := lag.WithTimeout(context.Background(), srv.env.Timeouts.Call)
 		defer cancel()
 		if err := send(ctx); err == nil {
 			srv.lastReply.touch()
@@ -151,6 +155,7 @@ func (srv *Server) CheckFailover(err error) {
 // Close briefly continues the clean-up, waits for running round trips and closes the
 // connections.
 func (srv *Server) Close() error {
+	srv.patient.close()
 	var wg sync.WaitGroup
 	wg.Go(srv.Breaker.Close)
 	wg.Go(srv.Inbox.Close)
@@ -223,118 +228,4 @@ func (e *Env) gracePeriod() time.Duration {
 		return *e.Grace
 	}
 	return time.Duration(e.longestTTL.Load())
-}
-
-const (
-	// StoreCleanupTime is how long a failed drop or cancellation is retried.
-	StoreCleanupTime = 10 * time.Minute
-
-	firstCleanupBackoff = async.Backoff(100 * time.Millisecond)
-
-	// maxCleanups bounds memory during a long outage. Beyond it, a lock stays until its
-	// TTL ends, a claim stays as long as a record, and a reservation stays charged.
-	maxCleanups = 10_000
-)
-
-// A cleaner repeats commands that remove state from Redis until the server runs them.
-// Its goroutine exists only while there is work. It sends batches, because Redis can
-// grant the lock to an abandoned token until that token has been removed.
-type cleaner struct {
-	server   *Server
-	wake     chan struct{} // ends a pause early
-	finished sync.WaitGroup
-
-	mu       sync.Mutex
-	pending  []cleanup
-	running  bool
-	closedAt time.Time // zero while the cleaner is open
-}
-
-type cleanup struct {
-	key      string
-	build    BuildFunc
-	deadline time.Time
-}
-
-// CleanUp sends a command in the background, and retries it for at most retryFor.
-func (srv *Server) CleanUp(key string, retryFor time.Duration, build BuildFunc) {
-	cl := &srv.cleaner
-	cl.mu.Lock()
-	defer cl.mu.Unlock()
-	if !cl.closedAt.IsZero() || len(cl.pending) >= maxCleanups {
-		return
-	}
-	cl.pending = append(cl.pending, cleanup{key, build, time.Now().Add(retryFor)})
-	if !cl.running {
-		cl.running = true
-		cl.finished.Go(cl.run)
-	}
-}
-
-func (cl *cleaner) run() {
-	backoff := firstCleanupBackoff
-	var failed []cleanup
-	for batch := cl.nextBatch(nil); len(batch) > 0; batch = cl.nextBatch(failed) {
-		if failed = cl.send(batch); len(failed) < len(batch) {
-			backoff = firstCleanupBackoff // one refused key must not delay the others
-		} else if !base.SleepOrWake(cl.server.env.Lifetime, backoff.Next(), cl.wake) {
-			return
-		}
-	}
-}
-
-// nextBatch appends failed to the queue and takes the next batch from its front.
-func (cl *cleaner) nextBatch(failed []cleanup) (batch []cleanup) {
-	cl.mu.Lock()
-	defer cl.mu.Unlock()
-	cl.pending = append(cl.pending, failed...)
-	if len(cl.pending) == 0 || !cl.closedAt.IsZero() && time.Since(cl.closedAt) > cl.server.env.Timeouts.Step {
-		cl.pending, cl.running = nil, false
-		return nil
-	}
-	n := min(len(cl.pending), wire.MaxBatch)
-	batch, cl.pending = cl.pending[:n], cl.pending[n:]
-	return batch
-}
-
-// send makes one round trip and returns the tasks to retry on this server.
-func (cl *cleaner) send(batch []cleanup) (failed []cleanup) {
-	srv := cl.server
-	calls := make([]*Call, len(batch))
-	for i, task := range batch {
-		calls[i] = &Call{Key: task.key, Build: task.build}
-	}
-	srv.SendNow(context.Background(), cl.server.env.Timeouts.Call, calls)
-	for i, task := range batch {
-		next, err := srv, calls[i].Err
-		if err != nil && srv.cluster != nil {
-			next = srv.cluster.Next(task.key, srv, err)
-		}
-		if left := time.Until(task.deadline); next != srv {
-			next.CleanUp(task.key, left, task.build)
-		} else if err != nil && left > 0 {
-			failed = append(failed, task)
-		}
-	}
-	return failed
-}
-
-// flush sends the pending commands now, and waits briefly for their replies.
-func (cl *cleaner) flush() {
-	base.TrySend(cl.wake, struct{}{})
-	env := cl.server.env
-	async.Poll(env.Lifetime, env.Timeouts.Step/2, func() bool {
-		cl.mu.Lock()
-		defer cl.mu.Unlock()
-		return !cl.running
-	})
-}
-
-// close lets the cleaner start batches for one more Timeouts.Step, unless Redis fails
-// first. Whatever remains in Redis expires by itself.
-func (cl *cleaner) close() {
-	cl.mu.Lock()
-	cl.closedAt = time.Now()
-	cl.mu.Unlock()
-	cl.finished.Wait()
 }

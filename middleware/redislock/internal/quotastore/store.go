@@ -105,7 +105,9 @@ func (s store) Cancel(ctx context.Context, subject, id string) error {
 }
 
 func (s store) Renew(ctx context.Context, subject, id string, ttl time.Duration) error {
-	c, err := s.do(ctx, node.OpRenewReservation, subject, command(renewScript, id, wire.Millis(ttl)))
+	router, c := s.newCall(node.OpRenewReservation, subject, command(renewScript, id, wire.Millis(ttl)))
+	until, _ := ctx.Deadline()
+	err := router.Renew(ctx, router.Env.Timeouts.Call, until, c, func(error) bool { return !until.IsZero() })
 	if err == nil && c.Reply != int64(1) {
 		return reservations.ErrLapsed
 	}
@@ -166,9 +168,13 @@ func (s store) settle(ctx context.Context, subject string, build node.BuildFunc)
 }
 
 func (s store) do(ctx context.Context, op node.Op, subject string, build node.BuildFunc) (*node.Call, error) {
-	router := s.routerFor(subject)
-	c := &node.Call{Op: op, Key: wire.Key(router.Env.Prefix, subject, s.suffix), Build: build}
+	router, c := s.newCall(op, subject, build)
 	return c, router.Do(ctx, router.Env.Timeouts.Call, c)
+}
+
+func (s store) newCall(op node.Op, subject string, build node.BuildFunc) (*route.Router, *node.Call) {
+	router := s.routerFor(subject)
+	return router, &node.Call{Op: op, Key: wire.Key(router.Env.Prefix, subject, s.suffix), Build: build}
 }
 
 // command puts the keys and an empty time, which selects the server's clock, before args.

@@ -2,6 +2,9 @@
 //
 // One goroutine schedules all leases of a Locker, and a few more send the renewals in
 // batches. A lease expires by the monotonic clock, even if its renewal is still in flight.
+//
+// A renewal that has no reply after its timeout is repeated. The first renewal continues until
+// the lease ends, and its reply still counts.
 package renew
 
 import (
@@ -9,12 +12,12 @@ import (
 	"context"
 	"fmt"
 	"math"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/async"
@@ -32,8 +35,9 @@ type Config[L Lease] struct {
 	// Locate returns the server of a lease. Leases with the same server, which may be nil,
 	// share batches. Locate runs under the scheduler's mutex and must not block.
 	Locate func(L) *node.Server
-	// Extend renews a batch in one round trip and returns the status of each lease.
-	Extend func(srv *node.Server, batch []L, timeout time.Duration) []Status
+	// Extend renews a batch in one round trip and returns the status of each lease. The
+	// times are those of [node.Server.Renew].
+	Extend func(srv *node.Server, batch []L, timeout time.Duration, until time.Time) []Status
 	// OnLost receives the leases, possibly none, that the scheduler has just given up.
 	OnLost func([]L)
 	// Timeout is the longest timeout that Extend receives.
@@ -80,8 +84,8 @@ func (s *Scheduler[L]) Add(lease L) bool {
 	return true
 }
 
-// Remove stops renewing a lease and waits for a renewal in flight. If the lease has
-// been lost, Remove returns the reason.
+// Remove stops renewing a lease and waits for a renewal that is within its timeout. If the
+// lease has been lost, Remove returns the reason.
 func (s *Scheduler[L]) Remove(lease L) error {
 	st := lease.state()
 	s.mu.Lock()
@@ -176,7 +180,8 @@ func (s *Scheduler[L]) dispatch(now time.Time) (lost []L, idle time.Duration, cl
 		if s.queues[srv] == nil {
 			s.queues[srv] = &queue[L]{leaseHeap: leaseHeap[L]{key: byExpiry}}
 		}
-		heap.Push(s.queues[srv], lease)
+		st.queue = s.queues[srv]
+		heap.Push(st.queue, lease)
 		if !slices.Contains(servers, srv) {
 			servers = append(servers, srv)
 		}
@@ -194,46 +199,93 @@ func (s *Scheduler[L]) dispatch(now time.Time) (lost []L, idle time.Duration, cl
 	return lost, idle, s.closed
 }
 
+// A renewal is one round trip.
+type renewal[L Lease] struct {
+	batch   []L
+	sent    time.Time
+	timeout time.Duration
+	until   time.Time // the latest end of the leases
+}
+
 // send renews the queued leases of a server until none is left.
 func (s *Scheduler[L]) send(srv *node.Server) {
-	for batch := s.nextBatch(srv); len(batch) > 0; batch = s.nextBatch(srv) {
-		sent := time.Now()
-		var lost []L
-		for i, status := range s.config.Extend(srv, batch, batch[0].state().renewalTimeout(s.config.Timeout)) {
-			if s.finishRenewal(batch[i].state(), sent, status) {
-				lost = append(lost, batch[i])
-			}
-		}
-		s.config.OnLost(lost)
+	for r := s.nextRenewal(srv); len(r.batch) > 0; r = s.nextRenewal(srv) {
+		s.renew(srv, r)
 	}
 }
 
-// nextBatch takes leases from a server's queue. If there are none, the sender must end.
-func (s *Scheduler[L]) nextBatch(srv *node.Server) (batch []L) {
+// renew returns after the reply or the timeout.
+func (s *Scheduler[L]) renew(srv *node.Server, r renewal[L]) {
+	timeout, cancel := lag.WithTimeout(context.Background(), r.timeout)
+	defer cancel()
+	replies := make(chan []Status, 1)
+	s.running.Go(func() { replies <- s.config.Extend(srv, r.batch, r.timeout, r.until) })
+	select {
+	case statuses := <-replies:
+		s.finishAll(r, statuses, s.finishRenewal)
+	case <-timeout.Done():
+		s.finishAll(r, make([]Status, len(r.batch)), s.finishRenewal) // all are Unknown
+		s.running.Go(func() { s.finishAll(r, <-replies, s.applyLateReply) })
+	}
+}
+
+func (s *Scheduler[L]) finishAll(r renewal[L], statuses []Status, finish func(*State, time.Time, Status) (lost bool)) {
+	var lost []L
+	for i, status := range statuses {
+		if finish(r.batch[i].state(), r.sent, status) {
+			lost = append(lost, r.batch[i])
+		}
+	}
+	s.config.OnLost(lost)
+}
+
+// nextRenewal takes leases from a server's queue. If there are none, the sender must end.
+func (s *Scheduler[L]) nextRenewal(srv *node.Server) (r renewal[L]) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	q := s.queues[srv]
-	for q.Len() > 0 && len(batch) < wire.MaxBatch {
+	for q.Len() > 0 && len(r.batch) < wire.MaxBatch {
 		if lease := heap.Pop(q).(L); lease.state().scheduled() {
 			lease.state().sending = make(chan struct{})
-			batch = append(batch, lease)
+			r.batch, r.until = append(r.batch, lease), lease.state().Until
 		}
 	}
-	if len(batch) == 0 {
-		if q.senders--; q.senders == 0 {
-			delete(s.queues, srv)
-		}
+	if len(r.batch) > 0 {
+		r.sent, r.timeout = time.Now(), r.batch[0].state().renewalTimeout(s.config.Timeout)
+		return r
 	}
-	return batch
+	q.senders--
+	if q.senders == 0 {
+		delete(s.queues, srv)
+	}
+	return r
 }
 
-// finishRenewal applies the result of a renewal, and reports whether the caller must
-// pass the lease to OnLost. A late reply never revives an expired lease.
+// finishRenewal applies the result that a renewal has within its timeout. It reports whether
+// the caller must pass the lease to OnLost.
 func (s *Scheduler[L]) finishRenewal(st *State, sent time.Time, status Status) (lost bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	close(st.sending)
 	st.sending = nil
+	return s.apply(st, sent, status)
+}
+
+// applyLateReply is like finishRenewal for a result that has arrived after the timeout.
+func (s *Scheduler[L]) applyLateReply(st *State, sent time.Time, status Status) (lost bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !st.scheduled() || status == Unknown {
+		return false
+	}
+	superseded := !lockcore.ValidUntil(sent, st.TTL).After(st.Until)
+	return !superseded && s.apply(st, sent, status)
+}
+
+// The following methods must be called with s.mu held.
+
+// apply never revives an expired lease.
+func (s *Scheduler[L]) apply(st *State, sent time.Time, status Status) (lost bool) {
 	switch {
 	case st.Lost != nil:
 	case !time.Now().Before(st.Until):
@@ -244,6 +296,9 @@ func (s *Scheduler[L]) finishRenewal(st *State, sent time.Time, status Status) (
 		st.Lost = errMissing
 	case status != Unknown:
 		st.Until = lockcore.ValidUntil(sent, st.TTL)
+		if st.readyIndex != 0 {
+			heap.Fix(st.queue, st.readyIndex-1)
+		}
 	}
 	switch {
 	case !st.scheduled(): // Remove or dispatch has taken the lease in the meantime
@@ -251,6 +306,8 @@ func (s *Scheduler[L]) finishRenewal(st *State, sent time.Time, status Status) (
 	case st.Lost != nil:
 		s.unschedule(st)
 		return true
+	case st.pending(): // a further renewal has begun
+		s.reschedule(st, st.Until)
 	case status == Unknown: // retry until the lease expires
 		s.reschedule(st, time.Now().Add(base.Jitter(min(st.TTL/10, async.MaxBackoff))))
 	default:
@@ -262,8 +319,6 @@ func (s *Scheduler[L]) finishRenewal(st *State, sent time.Time, status Status) (
 	s.wakeBy(st.Due)
 	return false
 }
-
-// The following methods must be called with s.mu held.
 
 func (s *Scheduler[L]) unschedule(st *State) {
 	if st.scheduled() {
@@ -285,96 +340,4 @@ func (s *Scheduler[L]) wakeBy(due time.Time) {
 		s.nextWake = due // the lease can be gone before dispatch runs
 		base.TrySend(s.wake, struct{}{})
 	}
-}
-
-// A Status describes who has a lock, from the view of one token.
-type Status int
-
-// States of a lock.
-const (
-	Unknown     Status = iota // the server did not run the command, or did not reply
-	Owned                     // the token has the lock
-	Interrupted               // the token has the lock, and its holder must stop
-	Taken                     // another token has the lock
-	Missing                   // no token has the lock
-)
-
-// A Lease is a pointer to a struct that embeds [State].
-type Lease interface{ state() *State }
-
-// State is the part of a lease that a [Scheduler] manages. Between Add and Remove, the
-// scheduler's mutex guards all fields except TTL and Cancel.
-type State struct {
-	TTL       time.Duration
-	Cancel    context.CancelCauseFunc // cancels the holder's context
-	Until     time.Time               // end of validity
-	Due       time.Time               // next renewal, or Until while a renewal is pending
-	RoundTrip time.Duration           // duration of the last acquire or renewal
-	Lost      error                   // why the lease ended before its release
-
-	dueIndex, readyIndex int           // positions in the heaps, from 1; 0 means absent
-	sending              chan struct{} // closed when the renewal in flight ends
-}
-
-func (st *State) state() *State { return st }
-
-// NextRenewal returns when to renew after a command, sent at sent, has just set the TTL.
-// The renewal's reply should arrive after a third of the TTL, so a slow link renews
-// earlier, possibly at once. Jitter separates leases that began together.
-func (st *State) NextRenewal(sent time.Time) time.Time {
-	st.RoundTrip = time.Since(sent)
-	return sent.Add(st.RenewalDelay())
-}
-
-// RenewalDelay returns the jittered time from the start of a TTL to its renewal.
-func (st *State) RenewalDelay() time.Duration { return st.TTL/3 - st.RoundTrip - rand.N(st.TTL/15+1) }
-
-func (st *State) scheduled() bool { return st.dueIndex != 0 }
-func (st *State) pending() bool   { return st.readyIndex != 0 || st.sending != nil }
-
-// renewalTimeout leaves a lease time for a second attempt on another connection, but
-// always allows for a dial and a round trip.
-func (st *State) renewalTimeout(limit time.Duration) time.Duration {
-	return min(limit, max(time.Until(st.Until)*2/3, 3*st.RoundTrip))
-}
-
-// A leaseHeap is a min-heap for container/heap.
-type leaseHeap[L Lease] struct {
-	items []L
-	key   func(*State) (order time.Time, index *int)
-}
-
-func byDue(st *State) (time.Time, *int)    { return st.Due, &st.dueIndex }
-func byExpiry(st *State) (time.Time, *int) { return st.Until, &st.readyIndex }
-
-func (h *leaseHeap[L]) Len() int { return len(h.items) }
-
-func (h *leaseHeap[L]) Less(i, j int) bool {
-	a, _ := h.key(h.items[i].state())
-	b, _ := h.key(h.items[j].state())
-	return a.Before(b)
-}
-
-func (h *leaseHeap[L]) Swap(i, j int) {
-	h.items[i], h.items[j] = h.items[j], h.items[i]
-	h.setIndex(h.items[i], i+1)
-	h.setIndex(h.items[j], j+1)
-}
-
-func (h *leaseHeap[L]) Push(x any) {
-	h.items = append(h.items, x.(L))
-	h.setIndex(x.(L), len(h.items))
-}
-
-func (h *leaseHeap[L]) Pop() any {
-	n := len(h.items)
-	last := h.items[n-1]
-	h.items = slices.Delete(h.items, n-1, n)
-	h.setIndex(last, 0)
-	return last
-}
-
-func (h *leaseHeap[L]) setIndex(lease L, i int) {
-	_, index := h.key(lease.state())
-	*index = i
 }

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/async"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/node"
@@ -88,6 +89,9 @@ func (c *cluster) Next(key string, from *node.Server, err error) *node.Server {
 			srv.InheritGrace(from)
 			return srv
 		}
+	}
+	if !c.loaded.Load() {
+		return from
 	}
 	if srv, err := c.Locate(context.Background(), key); err == nil {
 		return srv
@@ -199,11 +203,13 @@ func (c *cluster) ensureLoaded(ctx context.Context) error {
 
 // load waits at most Timeouts.Call for a fetch that concurrent callers share.
 func (c *cluster) load(ctx context.Context) error {
+	timeout, cancel := lag.WithTimeout(context.Background(), c.env.Timeouts.Call)
+	defer cancel()
 	select {
 	case result := <-c.loading.DoChan("", func() (any, error) { return nil, c.fetch() }):
 		return result.Err
-	case <-time.After(c.env.Timeouts.Call):
-		return context.DeadlineExceeded
+	case <-timeout.Done():
+		return timeout.Err()
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
@@ -216,7 +222,7 @@ func (c *cluster) fetch() error {
 		return wire.ErrClosed
 	}
 	defer c.running.Leave()
-	ctx, cancel := context.WithTimeout(c.env.Lifetime, refreshSteps*c.env.Timeouts.Step)
+	ctx, cancel := lag.WithTimeout(c.env.Lifetime, refreshSteps*c.env.Timeouts.Step)
 	defer cancel()
 	var mu sync.Mutex
 	var addrs []string

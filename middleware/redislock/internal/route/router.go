@@ -11,6 +11,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/async"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/node"
@@ -58,7 +59,7 @@ func NewSingle(env *node.Env, client *redis.Client) *Router {
 
 // Do sends c and reports the result to the server's Health. ctx and maxWait work as in
 // [node.Server.Send]. If the server did not run the command, Do returns
-// lock.ErrUnavailable, wire.ErrPoolBusy or the cause of ctx.
+// lock.ErrUnavailable or the cause of ctx.
 //
 // A failed drop continues in the background. Otherwise a claim would
 // block retries for as long as records are kept.
@@ -77,6 +78,44 @@ func (r *Router) Do(ctx context.Context, maxWait time.Duration, c *node.Call) er
 		c.Server.CleanUp(c.Key, node.StoreCleanupTime, c.Build)
 	}
 	return err
+}
+
+// renewalPause is the longest pause between the ordinary attempts of [Router.Renew].
+const renewalPause = 100 * time.Millisecond
+
+// Renew is like Do for a command that renews something, and must be safe to send twice. If the
+// command gets no reply, Renew makes a patient attempt that waits until the given time, because the
+// server may only be slow. Beside that attempt, it repeats Do. c.Build can run after Renew has returned.
+//
+// failed receives the error of each ordinary attempt, and reports whether Renew must continue.
+func (r *Router) Renew(ctx context.Context, maxWait time.Duration, until time.Time, c *node.Call, failed func(error) bool) error {
+	var patient <-chan *node.Call
+	for {
+		err := r.Do(ctx, maxWait, c)
+		if c.Outcome.Replied() || c.Server == nil || r.Env.Closed() || ctx.Err() != nil {
+			return err
+		}
+		if proceed := failed(err); !proceed {
+			return err
+		}
+		if patient == nil {
+			queued, dequeue := context.WithCancel(ctx)
+			defer dequeue()
+			patient = c.Server.SendPatiently(queued, until, c)
+		}
+		select {
+		case late := <-patient:
+			if late.Outcome == wire.Done {
+				*c = *late
+				return nil
+			}
+		case <-time.After(base.Jitter(renewalPause)):
+		case <-ctx.Done():
+		}
+		if ctx.Err() != nil || time.Now().After(until) {
+			return err
+		}
+	}
 }
 
 // send follows redirects, and waits for a migrating slot, within Timeouts.Call.
@@ -106,7 +145,7 @@ func (s single) Masters(context.Context) ([]*node.Server, error) {
 }
 
 func (c *cluster) Masters(ctx context.Context) (masters []*node.Server, err error) {
-	ctx, cancel := context.WithTimeout(ctx, refreshSteps*c.env.Timeouts.Step)
+	ctx, cancel := lag.WithTimeout(ctx, refreshSteps*c.env.Timeouts.Step)
 	defer cancel()
 	var mu sync.Mutex
 	err = c.slots.ForEachMaster(ctx, func(_ context.Context, client *redis.Client) error {

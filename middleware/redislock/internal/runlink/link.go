@@ -17,6 +17,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/runs"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/inbox"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/node"
@@ -146,7 +147,7 @@ func (s *stream) Read(ctx context.Context, after uint64, wait time.Duration) (en
 // do calls send with the stream's server. It retries any failure once, and redirects
 // until the timeout.
 func (s *stream) do(ctx context.Context, timeout time.Duration, send func(context.Context, *node.Server) error) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
 	if s.server == nil {
 		if s.server, err = s.router.Locate(ctx, s.key); err != nil {
@@ -165,7 +166,7 @@ func (s *stream) do(ctx context.Context, timeout time.Duration, send func(contex
 		}
 		s.server.CheckFailover(err)
 		if retried && !wire.IsRedirect(err) || ctx.Err() != nil {
-			if wire.IsUnreachable(err) || errors.Is(err, redis.ErrPoolTimeout) { // the backlog after a stall fills the pool
+			if wire.IsUnreachable(err) || wire.IsLocal(err) { // the backlog after a stall fills the pool
 				return wire.Unavailable(err)
 			}
 			return err

@@ -46,8 +46,10 @@ func (s logStore) keys(id runs.LogID) (latest, stream, archive, marker string) {
 
 func (s logStore) do(ctx context.Context, op node.Op, key string, build node.BuildFunc) (*node.Call, error) {
 	c := &node.Call{Op: op, Key: key, Build: build}
-	return c, s.router.Do(ctx, max(maxQueueWait, s.router.Env.Timeouts.Call), c)
+	return c, s.router.Do(ctx, s.maxWait(), c)
 }
+
+func (s logStore) maxWait() time.Duration { return max(maxQueueWait, s.router.Env.Timeouts.Call) }
 
 func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (read bool, err error) {
 	latest, stream, archive, marker := s.keys(id)
@@ -58,7 +60,8 @@ func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (rea
 	for _, data := range u.Entries {
 		args = append(args, data)
 	}
-	c, err := s.do(ctx, node.OpAppendLog, stream, func(*node.Call) wire.Command { return appendScript.Command(args...) })
+	c := &node.Call{Op: node.OpAppendLog, Key: stream, Build: func(*node.Call) wire.Command { return appendScript.Command(args...) }}
+	err = s.router.Renew(ctx, s.maxWait(), u.Until, c, func(error) bool { return !u.Until.IsZero() })
 	if c.Reply == int64(-1) {
 		return false, runs.ErrGap
 	}

@@ -39,7 +39,7 @@ func (s store) Sync(pool string, u slotpool.Update) (slotpool.Reply, error) {
 		return syncScript.Command(c.Key, u.Session, u.Seq, u.Acked, u.Known, u.Reset, wire.Millis(u.TTL), wire.Millis(slotpool.Retention),
 			u.Size, u.PerTenant, u.MaxQueue, slotpool.MaxWaiting, holders, leaves, arrivals)
 	}}
-	if err := s.router.Do(ctx, env.Timeouts.Call, c); err != nil {
+	if err := s.router.Renew(ctx, env.Timeouts.Call, u.Until, c, u.Failed); err != nil {
 		return slotpool.Reply{}, wire.Unavailable(err)
 	}
 	fields, _ := c.Reply.([]any)

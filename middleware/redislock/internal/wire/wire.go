@@ -19,6 +19,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/runs"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -64,7 +65,8 @@ func Int(fields []any, i int) (n int64) {
 	return n
 }
 
-// Timeouts holds the time limits that follow from redislock.WithTimeout.
+// Timeouts holds the time limits that follow from redislock.WithTimeout. Package lag
+// extends the waits that use Step and Call.
 type Timeouts struct {
 	// Step bounds one step of a call: the dial, the handshake or the command.
 	Step time.Duration
@@ -172,11 +174,8 @@ var (
 	ErrNoResponse = fmt.Errorf("redislock: %w: Redis does not respond", lock.ErrUnavailable)
 
 	// ErrPoolBusy means that a call waited too long for a connection while other calls
-	// got replies. That is contention, not an outage.
-	ErrPoolBusy = &lock.BusyError{
-		Err:   fmt.Errorf("redislock: %w: too many concurrent calls: the connection pool is too small", lock.ErrBusy),
-		Ahead: 1,
-	}
+	// got replies. That is not an outage.
+	ErrPoolBusy = fmt.Errorf("redislock: %w: too many concurrent calls: the connection pool is too small", lag.ErrOverloaded)
 
 	// ErrRestarted means that a new connection revealed a restart. The command was
 	// built without the grace period, so it was not sent and must be built again.
@@ -188,6 +187,9 @@ var (
 func Unavailable(err error) error {
 	if errors.Is(err, lock.ErrUnavailable) {
 		return err
+	}
+	if errors.Is(err, lag.ErrOverloaded) {
+		return fmt.Errorf("redislock: %w", lag.ErrOverloaded)
 	}
 	return fmt.Errorf("redislock: %w: %v", lock.ErrUnavailable, err)
 }
@@ -221,7 +223,7 @@ func Classify(err error) Outcome {
 		return Done
 	case err == ErrRestarted:
 		return Stale
-	case base.Is[UnsentError](err), base.Is[redisconn.DialError](err), IsLocal(err):
+	case base.Is[UnsentError](err), base.Is[redisconn.DialError](err), hasNoConnection(err):
 		return Unsent
 	case IsRedirect(err):
 		return Redirected
@@ -252,7 +254,11 @@ func Explain(err error) error {
 // IsLocal reports whether err arose in this process and says nothing about the
 // server's health.
 func IsLocal(err error) bool {
-	return err == ErrRestarted || errors.Is(err, redis.ErrPoolTimeout) || errors.Is(err, redis.ErrClosed)
+	return err == ErrRestarted || hasNoConnection(err) || errors.Is(err, lag.ErrOverloaded)
+}
+
+func hasNoConnection(err error) bool {
+	return errors.Is(err, redis.ErrPoolTimeout) || errors.Is(err, redis.ErrClosed)
 }
 
 // IsUnreachable reports whether err means that the server is down or silent. Other
