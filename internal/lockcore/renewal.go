@@ -52,7 +52,7 @@ func (ls *lease) maintain() {
 
 	// A short lease needs time for a second attempt.
 	validUntil := ValidUntil(renewed, ls.claim.TTL)
-	ctx, cancel := lag.WithTimeout(ls.locker.lifetime, min(time.Until(validUntil)*2/3, ls.locker.config.Timeout))
+	ctx, cancel := lag.WithTimeout(ls.locker.lifetime, min(time.Until(validUntil)/2, ls.locker.config.Timeout))
 	defer cancel()
 	if time.Since(renewed) >= ls.claim.TTL/3 {
 		ls.renew(ctx, validUntil)

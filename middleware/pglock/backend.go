@@ -17,17 +17,16 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// renewalPause lets renewals accumulate, so that many leases need few commits.
-const renewalPause = 5 * time.Millisecond
-
 // A backend implements [lockcore.Backend]. Each kind of statement has its own batcher,
 // so a burst of requests cannot queue in front of the renewals.
 type backend struct {
 	config   config
 	table    lockTable
 	listener *listener
+	renewer  *renewer
 	scans    *semaphore.Weighted // the limit of one connection for scans of the whole table
 
+	renewals                                *batcher[renewal, []string] // the patient calls of Extend
 	acquires                                *batcher[lockcore.Claim, map[string]grant]
 	reads                                   *batcher[lockcore.Claim, map[string]lockRow]
 	extends, releases, contends, interrupts *batcher[lockcore.Claim, []string]
@@ -36,7 +35,10 @@ type backend struct {
 
 func startBackend(w *workers, db *database, c config) *backend {
 	table := lockTable{db: db, name: c.table("reqlock_locks")}
+	renewer := &renewer{table: table}
 	b := &backend{
+		renewer:    renewer,
+		renewals:   startBatcher(w, db, newGate(1).paced(renewalPause), renewer.extend),
 		config:     c,
 		table:      table,
 		listener:   newListener(db),
@@ -102,18 +104,31 @@ func (b *backend) requestNotification(ctx context.Context, key string) (held boo
 }
 
 func (b *backend) Extend(ctx context.Context, c lockcore.Claim) error {
-	return b.updateHeld(ctx, b.extends, c)
+	var extended []string
+	var err error
+	if lockcore.IsPatient(ctx) {
+		extended, err = b.renewals.do(ctx, renewal{c, ctx.Done()})
+	} else {
+		extended, err = b.extends.do(ctx, c)
+	}
+	if err != nil {
+		return err
+	}
+	return b.checkHeld(ctx, extended, c)
 }
 
 func (b *backend) Release(ctx context.Context, c lockcore.Claim) error {
-	return b.updateHeld(ctx, b.releases, c)
+	released, err := b.releases.do(ctx, c)
+	if err != nil {
+		return err
+	}
+	return b.checkHeld(ctx, released, c)
 }
 
-// updateHeld returns the cause of the loss if c no longer holds its key.
-func (b *backend) updateHeld(ctx context.Context, update *batcher[lockcore.Claim, []string], c lockcore.Claim) error {
-	updated, err := update.do(ctx, c)
-	if err != nil || slices.Contains(updated, c.Token) {
-		return err
+// checkHeld returns the cause of the loss if the token of c was not updated.
+func (b *backend) checkHeld(ctx context.Context, updated []string, c lockcore.Claim) error {
+	if slices.Contains(updated, c.Token) {
+		return nil
 	}
 	if holder, err := b.Holder(ctx, c.Key); err == nil && holder != "" {
 		return lock.ErrStolen

@@ -2,10 +2,13 @@ package pglock
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync/atomic"
 	"time"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
+	"github.com/reqlock/reqlock/internal/lockcore"
 )
 
 // A batch is full when its calls have maxBatchBytes. Each call counts as at least
@@ -16,7 +19,7 @@ const (
 	minCallBytes  = maxBatchBytes / maxBatch
 )
 
-var errOverloaded = errors.New("too many calls are waiting for a connection")
+var errOverloaded = fmt.Errorf("%w: too many calls are waiting for a connection", lag.ErrOverloaded)
 
 // A batcher combines the calls that wait at its gate into one statement and one commit.
 // A is the argument of a call, and R is the result of a batch.
@@ -71,38 +74,54 @@ func (b *batcher[A, R]) do(ctx context.Context, argument A) (R, error) {
 // After the timeout, a call fails with errOverloaded if it still waits while other statements
 // succeed. If it has been sent by then, it waits for its reply. Otherwise an overloaded
 // database would only work for callers that are about to give up.
+//
+// A patient renewal has no timeout, and bypasses the circuit breaker.
 func (b *batcher[A, R]) doSized(ctx context.Context, argument A, bytes int) (result R, err error) {
-	if err := b.db.health.Err(); err != nil {
-		return result, err
+	timeout := context.Background()
+	if !lockcore.IsPatient(ctx) {
+		if err := b.db.health.Err(); err != nil {
+			return result, err
+		}
+		var cancel context.CancelFunc
+		timeout, cancel = lag.WithTimeout(timeout, b.db.timeout)
+		defer cancel()
 	}
 	c := &call[A, R]{argument: argument, bytes: max(bytes, minCallBytes), done: make(chan struct{})}
 	b.waiting.Add(int64(c.bytes))
 	defer b.dequeue(c)
-	timeout := time.NewTimer(b.db.timeout)
-	defer timeout.Stop()
-	for queue, start := b.calls, time.Now(); ; queue = nil {
+	for queue, expired, start := b.calls, timeout.Done(), time.Now(); ; queue = nil {
 		select {
 		case queue <- c:
 		case <-c.done:
 			return c.result, c.err
-		case <-timeout.C:
+		case <-expired:
 			if !b.db.responsiveSince(start) {
-				return result, b.giveUp(start, context.DeadlineExceeded)
+				return b.giveUp(c, start, timeout.Err())
 			}
 			if b.dequeue(c) {
 				return result, errOverloaded
 			}
+			expired = nil
 		case <-ctx.Done():
-			return result, b.giveUp(start, ctx.Err())
+			return b.giveUp(c, start, ctx.Err())
 		case <-b.stopped:
 			return result, errClosed
 		}
 	}
 }
 
-func (b *batcher[A, R]) giveUp(start time.Time, cause error) error {
-	b.db.dropIdleIfSilent(start)
-	return fmt.Errorf("%s: no connection or no reply: %w", b.db.name, cause)
+// giveUp ends the wait of c. It prefers a reply that has already arrived.
+func (b *batcher[A, R]) giveUp(c *call[A, R], start time.Time, cause error) (result R, err error) {
+	if base.IsClosed(c.done) {
+		return c.result, c.err
+	}
+	if cause == context.DeadlineExceeded {
+		if b.db.responsiveSince(start) && b.dequeue(c) {
+			return result, errOverloaded
+		}
+		b.db.dropIdleIfSilent(start)
+	}
+	return result, fmt.Errorf("%s: no connection or no reply: %w", b.db.name, cause)
 }
 
 // backlogged reports whether more calls are waiting than fit into one batch.

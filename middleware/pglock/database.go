@@ -12,9 +12,9 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgconn/ctxwatch"
 	"github.com/jackc/pgx/v5/pgxpool"
-	"golang.org/x/sync/semaphore"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 )
 
@@ -40,6 +40,20 @@ type statement struct {
 	settings, sql string
 	timeout       time.Duration // 0 selects the database's timeout
 	inserts       bool          // whether a success proves that the server accepts new rows
+}
+
+// run runs s in its own transaction, in one round trip.
+func (s statement) run(ctx context.Context, conn *pgx.Conn, read func(pgx.Rows) error, args ...any) error {
+	var batch pgx.Batch
+	batch.Queue("BEGIN ISOLATION LEVEL READ COMMITTED") // stricter levels fail on concurrent updates
+	batch.Queue("SELECT " + s.settings)
+	batch.Queue(s.sql, args...).Query(read)
+	batch.Queue("COMMIT")
+	err := conn.SendBatch(ctx, &batch).Close()
+	if sqlState(err) != "" {
+		_, _ = conn.Exec(ctx, "ROLLBACK") // if this fails, the connection is discarded
+	}
+	return err
 }
 
 // A database is a private connection pool with a circuit breaker.
@@ -101,23 +115,14 @@ func (db *database) close() {
 	db.pool.Close()
 }
 
-// query runs s in its own transaction, in one round trip. If the connection breaks,
+// query runs s on a connection of the pool. If the connection breaks,
 // query can call read a second time. The rows are valid only if query returns nil.
 func (db *database) query(ctx context.Context, s statement, read func(pgx.Rows) error, args ...any) error {
 	if err := db.health.Err(); err != nil {
 		return err
 	}
 	err := db.withConn(ctx, cmp.Or(s.timeout, db.timeout), func(ctx context.Context, conn *pgx.Conn) error {
-		var batch pgx.Batch
-		batch.Queue("BEGIN ISOLATION LEVEL READ COMMITTED") // stricter levels fail on concurrent updates
-		batch.Queue("SELECT " + s.settings)
-		batch.Queue(s.sql, args...).Query(read)
-		batch.Queue("COMMIT")
-		err := conn.SendBatch(ctx, &batch).Close()
-		if sqlState(err) != "" {
-			_, _ = conn.Exec(ctx, "ROLLBACK") // if this fails, the connection is discarded
-		}
-		return err
+		return s.run(ctx, conn, read, args...)
 	})
 	if !errors.Is(ctx.Err(), context.Canceled) {
 		db.report(ctx, s, err)
@@ -178,6 +183,11 @@ func (db *database) withConn(ctx context.Context, timeout time.Duration, f func(
 	if retry {
 		_, err = db.try(ctx, timeout, f)
 	}
+	return db.describe(err)
+}
+
+// describe adds the server's name and a remedy to err, which can be nil.
+func (db *database) describe(err error) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", db.name, explain(err))
 	}
@@ -187,23 +197,34 @@ func (db *database) withConn(ctx context.Context, timeout time.Duration, f func(
 // try gives f the whole timeout, even after a wait for a connection. A timeout closes the
 // connection, so a slow login would otherwise be repeated forever.
 func (db *database) try(ctx context.Context, timeout time.Duration, f func(context.Context, *pgx.Conn) error) (retry bool, err error) {
-	connecting, cancel := context.WithTimeout(ctx, timeout)
+	connecting, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn, err := db.pool.Acquire(connecting)
 	if err != nil {
 		return false, err
 	}
-	ctx, cancel = context.WithTimeout(ctx, timeout)
+	ctx, cancel = lag.WithTimeout(ctx, timeout)
 	defer cancel()
 	err = f(ctx, conn.Conn())
-	if err == nil || !conn.Conn().IsClosed() && sqlState(err) != readOnlyTransaction {
+	retry = db.release(conn, err)
+	if err != nil && ctx.Err() == lag.ErrOverloaded {
+		return false, ctx.Err() // pgx reports a timeout of the socket
+	}
+	return retry && ctx.Err() == nil, err
+}
+
+// release takes a connection whose latest statement has ended with err. It reports whether another
+// connection can cure that error.
+func (db *database) release(conn *pgxpool.Conn, err error) (retry bool) {
+	usable := err == nil || (!conn.Conn().IsClosed() && sqlState(err) != readOnlyTransaction)
+	if usable {
 		conn.Release()
-		return db.reloginAfter(err), err
+		return db.reloginAfter(err)
 	}
 	// If the server is silent, Release would block the pool's slot for 15 seconds.
 	db.closeHijacked(conn.Hijack())
 	db.pool.Reset() // the idle connections are probably broken too
-	return ctx.Err() == nil, err
+	return true
 }
 
 // reloginAfter reports whether err can mean that the user has lost its rights. In that case it
@@ -279,49 +300,4 @@ func explain(err error) error {
 		return fmt.Errorf("%w; behind PgBouncer, add default_query_exec_mode=exec to the URL", err)
 	}
 	return err
-}
-
-// A gate waits until the next statement may run. It fails only if ctx is done. After a
-// success, the caller must call leave when its statement has ended.
-type gate func(ctx context.Context) (leave func(), err error)
-
-// newGate returns a gate that admits n concurrent statements, in order of arrival.
-func newGate(n int) gate {
-	slots := semaphore.NewWeighted(int64(n))
-	leave := func() { slots.Release(1) }
-	return func(ctx context.Context) (func(), error) { return leave, slots.Acquire(ctx, 1) }
-}
-
-// limit returns a gate that uses at most n of the slots of g.
-func (g gate) limit(n int) gate {
-	outer := newGate(n)
-	return func(ctx context.Context) (func(), error) {
-		leaveOuter, err := outer(ctx)
-		if err != nil {
-			return nil, err
-		}
-		leave, err := g(ctx)
-		if err != nil {
-			leaveOuter()
-			return nil, err
-		}
-		return func() { leave(); leaveOuter() }, nil
-	}
-}
-
-// unless returns a gate that stays closed while blocked returns true.
-func (g gate) unless(blocked func() bool) gate {
-	return func(ctx context.Context) (func(), error) {
-		for blocked() && base.Sleep(ctx, time.Millisecond) {
-		}
-		return g(ctx)
-	}
-}
-
-// paced returns a gate that frees a slot only after a pause.
-func (g gate) paced(pause time.Duration) gate {
-	return func(ctx context.Context) (func(), error) {
-		leave, err := g(ctx)
-		return func() { time.Sleep(pause); leave() }, err
-	}
 }

@@ -34,6 +34,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/lockcore/listing"
 	"github.com/reqlock/reqlock/internal/stores"
@@ -110,6 +111,7 @@ func (l *Locker) Close() error {
 	stores.Close(&l.storeProvider)
 	l.core.Close()
 	l.workers.stop()
+	l.backend.renewer.close()
 	l.db.close()
 	return nil
 }
@@ -167,7 +169,10 @@ func WithBackoff(min, max time.Duration) Option {
 
 // WithTimeout sets how long one call of a [Locker] or a [Store] waits for PostgreSQL before
 // it returns [lock.ErrUnavailable]. The default is 750 ms. A longer timeout suits a distant
-// server or a busy machine, but an outage is then detected later.
+// server, but an outage is then detected later.
+//
+// Time in which the process did not run extends a wait by up to 3 seconds. The renewal of a
+// lease waits until the lease ends.
 func WithTimeout(d time.Duration) Option {
 	return base.Option(lockcore.CheckTimeout("pglock", d), func(c *config) { c.timeout = d })
 }
@@ -226,7 +231,7 @@ func (b *backend) Holders(ctx context.Context, keys []string) (map[string]listin
 	for i, key := range keys {
 		claims[i].Key = key
 	}
-	ctx, cancel := context.WithTimeout(ctx, b.config.timeout)
+	ctx, cancel := lag.WithTimeout(ctx, b.config.timeout)
 	defer cancel()
 	held, err := b.table.read(ctx, claims)
 	if err != nil {

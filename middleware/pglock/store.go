@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/stores/pending"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -62,7 +63,7 @@ var _ records.Store = (*Store)(nil)
 // from being recorded.
 //
 // Concurrent calls share statements. Under overload, the results of finished handlers have
-// priority, and new requests get [lock.ErrBusy].
+// priority, and new requests get [lock.ErrUnavailable] without an outage.
 //
 // [WithBackoff] does not apply. If the guard uses a [Locker], both must have the same schema.
 func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
@@ -114,7 +115,9 @@ func (s *Store) Close() error {
 // Get implements [records.Store].
 func (s *Store) Get(ctx context.Context, id records.ID) (*records.Record, error) {
 	rowID := recordID(id)
-	for start := time.Now(); time.Since(start) < s.table.db.timeout; {
+	timeout, cancel := lag.WithTimeout(context.Background(), s.table.db.timeout)
+	defer cancel()
+	for timeout.Err() == nil {
 		results, err := s.reads.do(ctx, rowID)
 		switch result := results[string(rowID)]; {
 		case err != nil:
@@ -131,7 +134,7 @@ func (s *Store) Get(ctx context.Context, id records.ID) (*records.Record, error)
 // Claim implements [records.Store].
 func (s *Store) Claim(ctx context.Context, id records.ID, c records.Claim) (*records.Record, error) {
 	if stored, err := s.put(ctx, s.claims, &change{recordID(id), stateClaimed, c}); stored || err != nil {
-		s.claimFailed.Store(errors.Is(err, lock.ErrUnavailable))
+		s.claimFailed.Store(errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, errOverloaded))
 		return nil, err
 	}
 	found, err := s.Get(ctx, id)
@@ -179,6 +182,8 @@ func (s *Store) dropInBackground(c *change) {
 func (s *Store) put(ctx context.Context, queue *changeBatcher, c *change) (stored bool, err error) {
 	backoff := lockcore.Backoff{Min: 2 * time.Millisecond, Max: 100 * time.Millisecond}
 	bytes := len(c.Data)
+	timeout, cancel := lag.WithTimeout(context.Background(), s.table.db.timeout)
+	defer cancel()
 	for attempts, start := 1, time.Now(); ctx.Err() == nil; attempts++ {
 		// If a cancelled Claim returned early, its Drop could overtake it.
 		results, err := queue.doSized(context.WithoutCancel(ctx), c, bytes)
@@ -195,7 +200,7 @@ func (s *Store) put(ctx context.Context, queue *changeBatcher, c *change) (store
 		case result != changeDeferred:
 			s.claimFailed.Store(false)
 			return result == changeStored, nil
-		case time.Since(start) > s.table.db.timeout:
+		case timeout.Err() != nil:
 			return false, storeError(ctx, errOverloaded)
 		}
 	}
@@ -207,7 +212,9 @@ func storeError(ctx context.Context, err error) error {
 	switch {
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
-	case errors.Is(err, errOverloaded), errors.Is(err, errRowLocked):
+	case errors.Is(err, lag.ErrOverloaded):
+		return fmt.Errorf("pglock: %w", err)
+	case errors.Is(err, errRowLocked):
 		return fmt.Errorf("pglock: %w: %w", lock.ErrBusy, err)
 	}
 	return fmt.Errorf("pglock: %w: %w", lock.ErrUnavailable, err)

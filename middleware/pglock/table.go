@@ -136,12 +136,17 @@ func (t lockTable) acquire(ctx context.Context, claims []lockcore.Claim) (grants
 }
 
 func (t lockTable) extend(ctx context.Context, claims []lockcore.Claim) ([]string, error) {
+	s, args := t.extendStatement(claims)
+	return collect(ctx, t.db, s, pgx.RowTo[string], args...)
+}
+
+func (t lockTable) extendStatement(claims []lockcore.Claim) (_ statement, args []any) {
 	ids, tokens, ttls := claimArrays(claims)
 	s := t.statement(byIndex+","+durable, extendSQL)
 	// Even with a long timeout, a silent connection must leave time for another attempt.
 	shortestTTL := time.Duration(slices.Min(ttls)) * time.Microsecond
 	s.timeout = min(t.db.timeout, max(shortestTTL/3, lockcore.CallTimeout))
-	return collect(ctx, t.db, s, pgx.RowTo[string], ids, tokens, ttls)
+	return s, []any{ids, tokens, ttls}
 }
 
 // updater returns a function that runs sql without waiting for the disk. If a crash
