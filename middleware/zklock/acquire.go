@@ -27,6 +27,9 @@ var errAgain = errors.New("too many concurrent changes")
 func (b *backend) Acquire(ctx context.Context, lc lockcore.Claim) (uint64, error) {
 	c := b.claims.find(lc.Key, lc.Token)
 	if c == nil {
+		if err := b.releaseAbandoned(ctx, lc.Key); err != nil {
+			return 0, err
+		}
 		c = b.newClaim(lc)
 		b.claims.add(c)
 	} else if c.predecessor.Load().pending() {
@@ -245,6 +248,12 @@ func (cs *claims) remove(c *claim) {
 	}
 }
 
+func (cs *claims) of(key string) []*claim {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	return slices.Clone(cs.byKey[key])
+}
+
 // find returns the claim with the token, or nil.
 func (cs *claims) find(key, token string) *claim {
 	cs.mu.Lock()
@@ -345,6 +354,19 @@ func (b *backend) Abandon(lc lockcore.Claim) {
 		c.abandoned.Store(true)
 		base.TrySend(b.abandoned, struct{}{})
 	}
+}
+
+// releaseAbandoned removes the earlier claims of this process, which would make the key look busy.
+func (b *backend) releaseAbandoned(ctx context.Context, key string) error {
+	for _, c := range b.claims.of(key) {
+		if !c.abandoned.Load() {
+			continue
+		}
+		if err := b.Release(ctx, c.Claim); !isAnswer(err) {
+			return err
+		}
+	}
+	return nil
 }
 
 // removeAbandoned releases abandoned claims until ctx is done. A session can

@@ -115,16 +115,18 @@ func (cl *client) maxSilence() time.Duration { return cl.sessionTimeout() / 4 }
 // watchSilence returns a function that ends the current connection if it has received
 // nothing in the meantime, as after a NAT timeout. The driver then resumes the session
 // on a new connection. A connection that is still being set up is left alone.
-func (cl *client) watchSilence() (reconnectIfSilent func()) {
+func (cl *client) watchSilence() (reconnectIfSilent func() bool) {
 	s := cl.socket.Load()
 	if s == nil || !s.established.Load() {
-		return func() {}
+		return func() bool { return false }
 	}
 	reads := s.reads.Load()
-	return func() {
-		if s.reads.Load() == reads {
+	return func() bool {
+		silent := s.reads.Load() == reads
+		if silent {
 			s.hangUp()
 		}
+		return silent
 	}
 }
 

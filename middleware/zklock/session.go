@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -21,17 +22,20 @@ import (
 const (
 	maxHeartbeatInterval = 500 * time.Millisecond
 	retryPause           = 10 * time.Millisecond
+	barrierTick          = 10 * time.Millisecond
 )
 
 // A session keeps a working client, bounds the calls to it, and reports outages.
 type session struct {
-	config config
-	name   string // the ensemble's name in errors and events
-	client atomic.Pointer[client]
-	health *lockcore.Health
-	checks singleflight.Group
+	config  config
+	name    string // the ensemble's name in errors and events
+	client  atomic.Pointer[client]
+	health  *lockcore.Health
+	checks  singleflight.Group // the barriers of checkMajority, by tick
+	created time.Time
 
 	refusesLocks atomic.Bool // whether the ensemble replied to the latest acquire with an error
+	reconnected  atomic.Bool // whether a timeout has ended a connection, and no call was quick since
 
 	lifetime context.Context
 	stop     context.CancelFunc
@@ -39,7 +43,7 @@ type session struct {
 }
 
 func newSession(c config) *session {
-	s := &session{config: c, name: "ZooKeeper at " + strings.Join(c.servers, ",")}
+	s := &session{config: c, created: time.Now(), name: "ZooKeeper at " + strings.Join(c.servers, ",")}
 	s.lifetime, s.stop = context.WithCancel(context.Background())
 	s.client.Store(newClient(c))
 	s.health = lockcore.NewHealth(s.name, c.observer, c.timeout, func(ctx context.Context) error { return s.run(ctx, s.barrier) })
@@ -74,23 +78,47 @@ func (s *session) succeeded(ctx context.Context) {
 	}
 }
 
-// run waits for op until ctx is done, but at most for the time of [WithTimeout].
-func (s *session) run(ctx context.Context, op operation) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, s.config.timeout)
+// run waits for op until ctx is done. Except for a patient renewal, it waits at most for the
+// time of [WithTimeout].
+func (s *session) run(ctx context.Context, op operation) error {
+	if lockcore.IsPatient(ctx) {
+		return s.await(ctx, op)
+	}
+	ctx, cancel := lag.WithTimeout(ctx, s.config.timeout)
 	defer cancel()
-	result := make(chan error, 1)
 	start, reconnectIfSilent := time.Now(), s.client.Load().watchSilence()
+	err := s.await(ctx, op)
+	switch {
+	case isAnswer(err):
+		s.reconnected.Store(false)
+	case ctx.Err() != context.DeadlineExceeded:
+	case time.Since(start) <= s.config.timeout/2: // the caller's deadline can be much shorter
+	case !s.reconnected.Load(): // if a new connection has not helped, the ensemble is slow
+		if reconnectIfSilent() {
+			s.reconnected.Store(true)
+		}
+	}
+	return err
+}
+
+// await waits for op until ctx is done.
+func (s *session) await(ctx context.Context, op operation) (err error) {
+	result := make(chan error, 1)
 	go s.repeat(ctx, op, result)
 	select {
 	case err = <-result:
 	case <-ctx.Done():
-		err = s.client.Load().noReply()
-		if time.Since(start) > s.config.timeout/2 { // the caller's deadline can be much shorter
-			reconnectIfSilent()
+		select {
+		case err = <-result:
+		default:
+			err = s.client.Load().noReply()
 		}
 	}
-	if isAnswer(err) {
+	switch {
+	case isAnswer(err):
 		return err
+	case ctx.Err() == lag.ErrOverloaded:
+		err = ctx.Err()
 	}
 	return fmt.Errorf("%s: %w", s.name, err)
 }
@@ -127,22 +155,25 @@ func (s *session) barrier(_ context.Context, cl *client) error {
 	return ignore(err, zk.ErrNoNode)
 }
 
-// checkMajority returns nil if a barrier commits that was sent after the call
-// began. Concurrent calls share their barriers.
+// checkMajority returns nil if a barrier commits that was sent after the call began. The calls of
+// one tick share a barrier, which waits for as long as a lease can last.
 func (s *session) checkMajority(ctx context.Context) error {
-	for began := time.Now(); ; {
-		shared := s.checks.DoChan("", func() (any, error) {
-			sent := time.Now()
-			return sent, s.do(s.lifetime, s.barrier)
-		})
-		select {
-		case result := <-shared:
-			if result.Err != nil || !result.Val.(time.Time).Before(began) {
-				return result.Err
-			}
-		case <-ctx.Done():
-			return ctx.Err()
+	tick := time.Since(s.created).Truncate(barrierTick) + barrierTick
+	time.Sleep(tick - time.Since(s.created))
+	shared := s.checks.DoChan(tick.String(), func() (any, error) {
+		ctx, cancel := context.WithTimeout(s.lifetime, s.timeout()/2)
+		defer cancel()
+		err := s.await(ctx, s.barrier)
+		if err != nil && ctx.Err() == nil { // the heartbeat reports a silence
+			s.health.Failed(ctx, err)
 		}
+		return nil, err
+	})
+	select {
+	case result := <-shared:
+		return result.Err
+	case <-ctx.Done():
+		return ctx.Err()
 	}
 }
 

@@ -210,8 +210,11 @@ func WithDialer(dial func(ctx context.Context, network, addr string) (net.Conn, 
 
 // WithTimeout sets how long one call waits for ZooKeeper before it returns
 // [lock.ErrUnavailable]. The default is 750 ms. A longer timeout suits a distant
-// ensemble or a busy machine, but the Locker then detects an outage later. It does
-// not lengthen a lease: see [WithSessionTimeout].
+// ensemble, but the Locker then detects an outage later. It does not lengthen a
+// lease: see [WithSessionTimeout].
+//
+// Time in which the process did not run extends a wait by up to 3 seconds. The
+// renewal of a lease waits until the lease ends.
 func WithTimeout(d time.Duration) Option {
 	return base.Option(lockcore.CheckTimeout("zklock", d), func(c *config) { c.timeout = d })
 }
