@@ -195,6 +195,28 @@ func (p *Process) stopped() bool {
 // Resume continues a paused process (SIGCONT).
 func (p *Process) Resume() { p.t.Helper(); p.signal(syscall.SIGCONT) }
 
+// Throttle lets the process run only for the first part of each period, as a container's CPU limit
+// does. It continues until stop is called or the test ends.
+func (p *Process) Throttle(run, period time.Duration) (stop func()) {
+	process := p.current().cmd.Process
+	ctx, cancel := context.WithCancel(context.Background())
+	var throttling sync.WaitGroup
+	throttling.Go(func() {
+		for ctx.Err() == nil { // A signal fails only if the process has ended.
+			time.Sleep(run)
+			_ = process.Signal(syscall.SIGSTOP)
+			time.Sleep(period - run)
+			_ = process.Signal(syscall.SIGCONT)
+		}
+	})
+	stop = func() {
+		cancel()
+		throttling.Wait()
+	}
+	p.t.Cleanup(stop)
+	return stop
+}
+
 // Interrupt asks the process to end (SIGINT), as Ctrl-C does; see ExitCode.
 func (p *Process) Interrupt() { p.t.Helper(); p.signal(syscall.SIGINT) }
 
