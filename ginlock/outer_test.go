@@ -1,7 +1,10 @@
 package ginlock_test
 
 import (
+	"context"
+	"io"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 	"time"
@@ -12,8 +15,10 @@ import (
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
@@ -60,4 +65,53 @@ func TestCookieFromAKeptWriterIsNotShared(t *testing.T) {
 	answers := sendTogether(t, sitetest.Serve(t, router, false), g, 2, http.MethodPost)
 	assert.Equal(t, "session=0", answers[0].Header.Get("Set-Cookie"))
 	assert.Equal(t, "session=1", answers[1].Header.Get("Set-Cookie"))
+}
+
+func TestOuterMiddlewareSeesTheInnerRequest(t *testing.T) {
+	type key string
+	errShutdown := io.ErrClosedPipe
+	ctx, cancel := context.WithCancelCause(context.WithValue(t.Context(), key("replaced"), "outer"))
+	defer cancel(nil)
+	original := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", strings.NewReader("amount=5"))
+	original.Header = http.Header{
+		"Content-Type": {"application/x-www-form-urlencoded"}, "Accept-Encoding": {"gzip"}, "Idempotency-Key": {"k"},
+	}
+
+	var after *http.Request
+	var betweenGuards lock.Lease
+	locks, router := memlock.New(), gin.New()
+	router.POST("/",
+		func(c *gin.Context) { c.Next(); after = c.Request },
+		ginlock.New(locks, keyfuncs.Const("outer"), middleware.WithReplay(replay.New(nil, time.Minute))),
+		func(c *gin.Context) { c.Next(); betweenGuards, _ = lock.From(c.Request.Context()) },
+		ginlock.New(locks, keyfuncs.Const("inner")),
+		func(c *gin.Context) {
+			c.String(http.StatusOK, c.PostForm("amount"))
+			inner, cancel := context.WithCancel(context.WithValue(c.Request.Context(), key("replaced"), "inner"))
+			defer cancel()
+			c.Request = c.Request.WithContext(context.WithValue(inner, key("added"), []string{"inner"}))
+			c.Request.RemoteAddr = "192.0.2.7:1"
+			c.Request.Header.Set("X-Tenant", "7")
+			c.Request.Body = io.NopCloser(strings.NewReader("restored"))
+		})
+	router.ServeHTTP(httptest.NewRecorder(), original)
+
+	assert.Equal(t, "5", after.PostForm.Get("amount"))
+	assert.Equal(t, "5", original.PostForm.Get("amount"))
+	assert.Equal(t, "192.0.2.7:1", after.RemoteAddr)
+	assert.Equal(t, "7", after.Header.Get("X-Tenant"))
+	assert.Equal(t, "gzip", after.Header.Get("Accept-Encoding"))
+	body, _ := io.ReadAll(after.Body)
+	assert.Equal(t, "restored", string(body))
+	assert.Equal(t, "inner", after.Context().Value(key("replaced")))
+	assert.Equal(t, []string{"inner"}, after.Context().Value(key("added")))
+
+	assert.Equal(t, "outer", betweenGuards.Key())
+	_, held := lock.From(after.Context())
+	assert.False(t, held)
+	_, recorded := replay.OperationID(after.Context())
+	assert.False(t, recorded)
+	require.NoError(t, after.Context().Err())
+	cancel(errShutdown)
+	assert.Equal(t, errShutdown, context.Cause(after.Context()))
 }
