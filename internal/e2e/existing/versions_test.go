@@ -1,0 +1,66 @@
+package existing_test
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+const root = "../../.."
+
+func TestInstallingRaisesNoVersion(t *testing.T) {
+	for name, tt := range map[string]struct{ modules, sources []string }{
+		"quick start": {
+			modules: []string{
+				"github.com/gin-gonic/gin v1.10.0",
+				"github.com/go-redsync/redsync/v4 v4.13.0",
+				"github.com/prometheus/client_golang v1.20.5",
+				"go.opentelemetry.io/otel v1.32.0",
+			},
+			sources: []string{root + "/examples/quickstart/main.go", "testdata/imports.go"},
+		},
+		"without gin": {modules: []string{"github.com/imroc/req/v3 v3.56.0"}, sources: []string{"testdata/client/main.go"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := newModule(t, tt.modules, tt.sources)
+			runGo(t, dir, "get", ".")
+			runGo(t, dir, "build", "-o", os.DevNull)
+			for _, module := range append(tt.modules, "go 1.25.0") {
+				path, _, _ := strings.Cut(module, " ")
+				assert.Equal(t, module, runGo(t, dir, "list", "-m", path))
+			}
+		})
+	}
+}
+
+// newModule creates a module for Go 1.25 that requires the modules, and can import this checkout.
+func newModule(t *testing.T, modules, sources []string) (dir string) {
+	dir = t.TempDir()
+	checkout, err := filepath.Abs(root)
+	require.NoError(t, err)
+	goMod := fmt.Sprintf("module shop\ngo 1.25.0\nrequire (\n%s\n)\nrequire %[2]s v0.0.0\nreplace %[2]s => %q\n",
+		strings.Join(modules, "\n"), "github.com/reqlock/reqlock", checkout)
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "go.mod"), []byte(goMod), 0o600))
+	for _, source := range sources {
+		text, err := os.ReadFile(source)
+		require.NoError(t, err)
+		require.NoError(t, os.WriteFile(filepath.Join(dir, filepath.Base(source)), text, 0o600))
+	}
+	return dir
+}
+
+func runGo(t *testing.T, dir string, args ...string) string {
+	t.Helper()
+	var stderr strings.Builder
+	cmd := exec.CommandContext(t.Context(), "go", args...)
+	cmd.Dir, cmd.Stderr = dir, &stderr
+	out, err := cmd.Output()
+	require.NoError(t, err, "go %s: %s", args, &stderr)
+	return strings.TrimSpace(string(out))
+}
