@@ -22,6 +22,7 @@ func main() {
 	defer locks.Close()
 
 	router := gin.Default()
+	router.Use(ginlock.QuietAborts()) // a response that the guard aborts is not a crash
 	router.Use(ginlock.New(locks, keyfuncs.PathValue("order"), middleware.WithWait(time.Second)))
 	router.POST("/orders/:order/pay", func(c *gin.Context) {
 		time.Sleep(3 * time.Second) // charge the card

@@ -45,7 +45,7 @@ func startPod(ctx context.Context, db, address string, mode protection, webhookT
 
 func (p *pod) routes(s *shop, webhookToken string) (http.Handler, error) {
 	router := gin.New()
-	router.Use(gin.Recovery())
+	router.Use(gin.Recovery(), ginlock.QuietAborts())
 	items, orders := router.Group("/items/:id", parseID), router.Group("/orders/:id", parseID)
 	if s.protection == guarded {
 		locks, err := pglock.New(s.pool, pglock.WithSchema(schema))

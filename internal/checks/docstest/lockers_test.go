@@ -1,11 +1,9 @@
 package docstest_test
 
 import (
-	"context"
 	"net/http"
 	"net/http/httptest"
 	"testing"
-	"time"
 
 	"github.com/gin-gonic/gin"
 	"github.com/go-redsync/redsync/v4"
@@ -15,22 +13,10 @@ import (
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
-	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// This file compiles the code of docs/guides/migration.md.
-
-var _ = lockInBackgroundJob
-
-func lockInBackgroundJob(ctx context.Context, locks lock.Locker, work func(context.Context) error) error {
-	lease, err := locks.Acquire(ctx, "order:42", lock.Options{Wait: 5 * time.Second})
-	if err != nil {
-		return err
-	}
-	defer lease.Release(ctx)
-	return work(lease.Context())
-}
+// This file compiles the redsync code of docs/guides/migration.md.
 
 func routeBeforeMigration(router *gin.Engine, rs *redsync.Redsync, pay gin.HandlerFunc) {
 	router.POST("/orders/:order/pay", func(c *gin.Context) {

@@ -22,7 +22,8 @@ func guardNetHTTPRoute(mux *http.ServeMux, locks lock.Locker, payHandler http.Ha
 }
 
 func _(router *gin.Engine, locks lock.Locker, authenticate, pay gin.HandlerFunc) error {
-	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: ginlock.Value("user"), Resource: keyfuncs.PathValue("order")})
+	order := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
+	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: ginlock.Value("user"), Resource: order})
 	if err != nil {
 		return err
 	}
@@ -31,7 +32,8 @@ func _(router *gin.Engine, locks lock.Locker, authenticate, pay gin.HandlerFunc)
 }
 
 func _(router *gin.Engine, locks lock.Locker, authenticate, answer gin.HandlerFunc) error {
-	guard, err := preset.Chat(locks, preset.ChatConfig{User: ginlock.Value("user"), Session: keyfuncs.PathValue("chat")})
+	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
+	guard, err := preset.Chat(locks, preset.ChatConfig{User: ginlock.Value("user"), Session: chat})
 	if err != nil {
 		return err
 	}

@@ -25,7 +25,7 @@ func serveMuxRouter(g *middleware.Guard, pay http.HandlerFunc) http.Handler {
 
 func ginRouter(g *middleware.Guard, pay gin.HandlerFunc) http.Handler {
 	router := gin.New()
-	router.Use(gin.Logger(), gin.Recovery(), gzip.Gzip(gzip.DefaultCompression))
+	router.Use(gin.Logger(), gin.Recovery(), ginlock.QuietAborts(), gzip.Gzip(gzip.DefaultCompression))
 	router.POST("/orders/:id", ginlock.Wrap(g), pay)
 	return router
 }

@@ -1,0 +1,229 @@
+package existing_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/gin-gonic/gin"
+	redis8 "github.com/go-redis/redis/v8"
+	"github.com/go-redsync/redsync/v4"
+	redsyncredis "github.com/go-redsync/redsync/v4/redis"
+	goredis8 "github.com/go-redsync/redsync/v4/redis/goredis/v8"
+	redigopool "github.com/go-redsync/redsync/v4/redis/redigo"
+	rueidispool "github.com/go-redsync/redsync/v4/redis/rueidis"
+	redigo "github.com/gomodule/redigo/redis"
+	"github.com/redis/rueidis"
+	"github.com/redis/rueidis/rueidiscompat"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/internal/e2e/fakemodel"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/quota"
+	"github.com/reqlock/reqlock/middleware/replay"
+)
+
+var (
+	user     = keyfuncs.Header("X-User")
+	jsonBody = sitetest.Set("Content-Type", "application/json")
+)
+
+// startPods starts two pods on one Redis, and returns a function that posts to either of them.
+func startPods(t *testing.T, addRoutes func(*gin.Engine, lock.Locker) error) func(pod int, path string, changes ...sitetest.Change) sitetest.Answer {
+	redis := redistest.Start(t)
+	var pods []*httptest.Server
+	for range 2 {
+		router := gin.New()
+		require.NoError(t, addRoutes(router, sitetest.OpenLocks(t, redis)))
+		pods = append(pods, sitetest.Serve(t, router, false))
+	}
+	return func(pod int, path string, changes ...sitetest.Change) sitetest.Answer {
+		behindBalancer := func(r *http.Request) { r.Host = "shop.example" }
+		server := pods[pod%len(pods)]
+		return sitetest.Post(server.Client(), server.URL+path, append(changes, behindBalancer)...)
+	}
+}
+
+func TestOppositeTransfersAreAllServed(t *testing.T) {
+	balances := map[string]*atomic.Int64{"ann": {}, "bob": {}}
+	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
+		return addTransfers(router, locks, user, func(c *gin.Context) {
+			var body struct{ To string }
+			assert.NoError(t, c.BindJSON(&body))
+			for name, change := range map[string]int64{c.GetHeader("X-User"): -1, body.To: 1} {
+				balance := balances[name].Load() // Without the locks, concurrent changes are lost.
+				time.Sleep(time.Millisecond)
+				balances[name].Store(balance + change)
+			}
+			c.Status(http.StatusCreated)
+		})
+	})
+	transfer := func(i int, from, to string) sitetest.Answer {
+		return post(i/2, "/transfers", jsonBody, sitetest.Set("X-User", from), sitetest.Set("Idempotency-Key", fmt.Sprint(i)),
+			sitetest.Body(fmt.Sprintf(`{"to":%q}`, to)))
+	}
+	var all sync.WaitGroup
+	for i := range 41 {
+		all.Go(func() {
+			names := []string{"ann", "bob"}
+			if got := transfer(i, names[i%2], names[1-i%2]); assert.NoError(t, got.Err) {
+				assert.Equal(t, http.StatusCreated, got.StatusCode, got.Text)
+			}
+		})
+	}
+	all.Wait()
+	assert.Equal(t, "true", transfer(0, "ann", "bob").Header.Get(replay.ReplayedHeader))
+	assert.Equal(t, http.StatusUnprocessableEntity, transfer(0, "ann", "eve").StatusCode)
+	assert.Equal(t, []int64{-1, 1}, []int64{balances["ann"].Load(), balances["bob"].Load()})
+	assert.Equal(t, http.StatusCreated, transfer(50, "ann", "ann").StatusCode)
+}
+
+func TestDoubleClickWithoutAKeyDebitsOnce(t *testing.T) {
+	var debits atomic.Int32
+	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
+		return addUnkeyed(router, locks, user, user, func(c *gin.Context) { c.String(http.StatusOK, "debit %d", debits.Add(1)) })
+	})
+	var clicks sync.WaitGroup
+	for pod := range 2 {
+		clicks.Go(func() { assert.Equal(t, "debit 1", post(pod, "/withdrawals", sitetest.Body("5")).Text) })
+	}
+	clicks.Wait()
+	assert.Equal(t, "debit 2", post(0, "/withdrawals", sitetest.Body("6")).Text)
+}
+
+func TestErrorWithStatus200IsNotReplayed(t *testing.T) {
+	var runs atomic.Int32
+	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
+		guard, err := envelopeGuard(locks, user)
+		router.POST("/", guard, func(c *gin.Context) {
+			c.JSON(http.StatusOK, gin.H{"code": []string{"try_again", "ok", "paid_twice"}[runs.Add(1)-1]})
+		})
+		return err
+	})
+	key := sitetest.Set("Idempotency-Key", "k")
+	for pod, code := range []string{"try_again", "ok", "ok"} {
+		assert.JSONEq(t, fmt.Sprintf(`{"code":%q}`, code), post(pod, "/", key).Text)
+	}
+	denied := post(0, "/", key, sitetest.Body("other"))
+	assert.Equal(t, http.StatusOK, denied.StatusCode)
+	assert.Contains(t, denied.Text, `"code":"reused"`)
+}
+
+func TestGatewayChargesWithoutALock(t *testing.T) {
+	var calls atomic.Int32
+	finish := make(chan struct{})
+	model := sitetest.Serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		calls.Add(1)
+		request, _ := io.ReadAll(r.Body)
+		w.Header().Set("Set-Cookie", "cdn=1")
+		w.Header().Set("Content-Type", fakemodel.Chat.ContentType)
+		_, _ = io.WriteString(w, fakemodel.Chat.Head)
+		_ = http.NewResponseController(w).Flush()
+		select {
+		case <-finish:
+			_, _ = io.WriteString(w, fakemodel.Chat.Tail(string(request)))
+		case <-r.Context().Done():
+		}
+	}), false)
+	upstream, err := url.Parse(model.URL)
+	require.NoError(t, err)
+	limits := func(*http.Request) []quota.Limit {
+		return []quota.Limit{quota.Tokens(2*fakemodel.Chat.Tokens, quota.PerMonth(nil))}
+	}
+	budget, err := quota.For(sitetest.OpenLocks(t, redistest.Start(t)), []quota.Scope{{Name: "user", Subject: user, Limits: limits}})
+	require.NoError(t, err)
+	mux := http.NewServeMux()
+	addGateway(mux, upstream, user, budget)
+	gateway := sitetest.Serve(t, mux, false)
+	start := func(query string) *http.Response {
+		r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, gateway.URL+"/v1/chat/completions?"+query, nil)
+		require.NoError(t, err)
+		for _, change := range []sitetest.Change{jsonBody, sitetest.Set("X-User", "ann"), sitetest.Body(fakemodel.Chat.Request)} {
+			change(r)
+		}
+		response, err := gateway.Client().Do(r)
+		require.NoError(t, err)
+		return response
+	}
+
+	// One user runs two different calls concurrently, and a duplicate shares the first.
+	running := []*http.Response{start("a"), start("b"), start("a")}
+	assert.Equal(t, "joined", running[2].Header.Get(middleware.RoleHeader))
+	close(finish)
+	for _, response := range running {
+		assert.Contains(t, sitetest.Read(response, nil).Text, fakemodel.LastText)
+	}
+	assert.Equal(t, http.StatusTooManyRequests, sitetest.Read(start("c"), nil).StatusCode)
+	assert.EqualValues(t, 2, calls.Load())
+}
+
+func TestLaterWorkTakesItsOwnLock(t *testing.T) {
+	shipping, shipped, done := make(chan struct{}), make(chan struct{}), make(chan error)
+	var handlerReturned atomic.Bool
+	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
+		guard := ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order")), middleware.WithWait(0))
+		router.POST("/orders/:order", guard, func(c *gin.Context) {
+			defer handlerReturned.Store(true)
+			ctx := context.WithoutCancel(c.Request.Context())
+			go func() {
+				done <- shipOrder(ctx, locks, func(ctx context.Context) error {
+					assert.True(t, handlerReturned.Load())
+					close(shipping)
+					<-shipped
+					return ctx.Err()
+				})
+			}()
+		})
+		return nil
+	})
+	require.Equal(t, http.StatusOK, post(0, "/orders/42").StatusCode)
+	<-shipping
+	assert.Equal(t, http.StatusTooManyRequests, post(1, "/orders/42").StatusCode)
+	close(shipped)
+	assert.NoError(t, <-done)
+}
+
+func TestRedsyncOnAnotherClientIsExcluded(t *testing.T) {
+	addr := redistest.Start(t).Addr()
+	v8 := redis8.NewClient(&redis8.Options{Addr: addr})
+	defer v8.Close()
+	pool := &redigo.Pool{Dial: func() (redigo.Conn, error) { return redigo.Dial("tcp", addr) }}
+	defer pool.Close()
+	rue, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{addr}})
+	require.NoError(t, err)
+	defer rue.Close()
+
+	require.NoError(t, withOwnClient(addr, "", func(locks lock.Locker) {
+		for name, pool := range map[string]redsyncredis.Pool{
+			"go-redis v8": goredis8.NewPool(v8),
+			"redigo":      redigopool.NewPool(pool),
+			"rueidis":     rueidispool.NewPool(rueidiscompat.NewAdapter(rue)),
+		} {
+			mutex := redsync.New(pool).NewMutex(name, redsync.WithExpiry(time.Minute))
+			require.NoError(t, mutex.TryLock(), name)
+			_, err := locks.Acquire(t.Context(), name, lock.Options{})
+			require.ErrorIs(t, err, lock.ErrBusy, name)
+			_, err = mutex.Unlock()
+			require.NoError(t, err, name)
+
+			lease, err := locks.Acquire(t.Context(), name, lock.Options{})
+			require.NoError(t, err, name)
+			var taken *redsync.ErrTaken
+			require.ErrorAs(t, mutex.TryLock(), &taken, name)
+			require.NoError(t, lease.Release(t.Context()))
+		}
+	}))
+}
