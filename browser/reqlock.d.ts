@@ -1,6 +1,18 @@
 /** createClient returns a client for one conversation or one form. */
 export function createClient(options?: Options): Client;
 
+/**
+ * check resolves to its argument, unless that is a response with an error status. Then it rejects
+ * with a ReqlockError, whether the body is a denial or a proxy's HTML page.
+ */
+export function check<R extends Response | null>(response: R): Promise<R>;
+
+/**
+ * events yields the server-sent events of a response that have data. It throws the errors of check
+ * and of the read. `event` defaults to "message", and `id` is the latest ID or "". null has no events.
+ */
+export function events(response: Response | null): AsyncGenerator<{ event: string; data: string; id: string }, void, undefined>;
+
 export interface Options {
   /** The route of Guard.Resume. Without it, a stream fails if it breaks after its first event. */
   streamURL?: string | URL;
@@ -10,6 +22,11 @@ export interface Options {
   headers?: HeadersInit | (() => HeadersInit | Promise<HeadersInit>);
   /** A replacement for the global fetch. */
   fetch?: (url: string, init: RequestInit) => Promise<Response>;
+  /**
+   * Receives "retrying" when a call starts to wait or to reconnect. Receives "connected" when no call
+   * does so any more, also if the last one has failed.
+   */
+  onStatus?: (status: "retrying" | "connected") => void;
 }
 
 export interface Client {
@@ -18,7 +35,7 @@ export interface Client {
   /** Resolves to the running answer from its start, or to null if no answer is running. */
   resume: (init?: RequestInit) => Promise<Response | null>;
   /**
-   * Stops this client's running message, or else the answer that it has resumed. Resolves to
+   * Stops this client's running messages, and the answer that it has resumed. Resolves to
    * whether the server has interrupted a request.
    */
   stop: () => Promise<boolean>;

@@ -4,7 +4,7 @@ import { Buffer } from "node:buffer";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { test } from "node:test";
-import { createClient } from "./reqlock.js";
+import { check, createClient, events } from "./reqlock.js";
 
 // serve answers the nth request with the nth step. requests has what the server has received.
 async function serve(t, ...steps) {
@@ -31,12 +31,14 @@ const denial = (status, code, headers) => json(status, { error: { code, message:
 const open = (text) => (res) => res.writeHead(200, { "Content-Type": "text/event-stream" }).write(text, () => res.emit("written"));
 const whole = (text) => (res) => (open(text)(res), res.end());
 const cut = (text) => (res) => (open(text)(res), res.once("written", () => res.socket.end()));
+const page = (status) => (res) => res.writeHead(status, { "Content-Type": "text/html" }).end("<html>Error</html>");
 const drop = (res) => res.destroy();
 const hang = () => {};
 const noContent = (res) => res.writeHead(204).end();
 const stopped = json(200, { stopped: true });
 
 const event = (n, data = `wörd${n}`) => `data: ${data}\nid: RUN:${n}\n\n`;
+const errorEvent = (data) => `id: RUN:error\nevent: error\ndata: ${JSON.stringify(data)}\n\n`;
 const post = { method: "POST", body: "hello" };
 
 // read resolves to the chunks of a body, and the code of its error.
@@ -50,14 +52,13 @@ async function read(response) {
   }
 }
 
-// skipPauses makes the client's pauses end immediately, and returns their lengths. The timer for an idle
-// stream ends after idle ms.
-function skipPauses(t, idle = 30_000) {
+// skipPauses makes the client's pauses end immediately, and returns their lengths. Timers that measure
+// silence run in real time.
+function skipPauses(t) {
   const pauses = [];
   const original = setTimeout;
   t.mock.method(globalThis, "setTimeout", (f, ms, ...args) => {
-    if (!ms || !/reqlock\.js/.test(new Error().stack)) return original(f, ms, ...args);
-    if (ms === 30_000) return original(f, idle);
+    if (!ms || ms >= 10_000 || !/reqlock\.js/.test(new Error().stack)) return original(f, ms, ...args);
     pauses.push(ms);
     return original(f, 0);
   });
@@ -75,7 +76,9 @@ for (const [name, first, retried] of [
   ["a used-up budget", denial(429, "insufficient_quota"), false],
   ["a Retry-After of an hour", denial(503, "unavailable", { "Retry-After": "3600" }), false],
   ["409 outcome_unknown", denial(409, "outcome_unknown"), false],
-  ["502", denial(502, "x"), false],
+  ["500", denial(500, "x"), false],
+  ["504 max_hold", denial(504, "max_hold"), false],
+  ...[502, 504, 520, 524].map((status) => [`a gateway's ${status}`, page(status), true]),
 ]) {
   test(`${name} is ${retried ? "retried with the same key and body" : "not retried"}`, async (t) => {
     skipPauses(t);
@@ -89,9 +92,105 @@ for (const [name, first, retried] of [
 
 test("retries obey Retry-After and end after two minutes", async (t) => {
   const pauses = skipPauses(t);
-  const s = await serve(t, denial(503, "x", { "Retry-After": "8", "Retry-After-Ms": "7500" }), denial(503, "x", { "Retry-After": "50" }));
+  const s = await serve(t, denial(503, "x", { "Retry-After": "8", "Retry-After-Ms": "7500" }), denial(503, "x", { "Retry-After": "9" }));
   assert.equal((await createClient().fetch(s.url, post)).status, 503);
-  assert.deepEqual(pauses, [7500, 50_000, 50_000]);
+  assert.deepEqual(pauses, [7500, ...Array(12).fill(9000)]);
+});
+
+test("a handler's own 502 is repeated only a few times", async (t) => {
+  skipPauses(t);
+  const s = await serve(t, denial(502, "no_model"));
+  for (const init of [post, {}]) assert.equal((await createClient().fetch(s.url, init)).status, 502);
+  assert.equal(s.requests.length, 2 * 5);
+});
+
+test("a dead pod in the load balancer does not end the wait for an earlier attempt", async (t) => {
+  skipPauses(t);
+  const s = await serve(t, ...Array(8).fill([page(502), denial(409, "in_progress")]).flat(), json(201, {}));
+  assert.equal((await createClient().fetch(s.url, post)).status, 201);
+});
+
+// Each call of a row gets one response for all its attempts. The last call shows whether the key was kept.
+for (const [name, calls, kept] of [
+  ["a network error", [drop], true],
+  ["a gateway's error", [page(502)], true],
+  ["a handler's 500", [denial(500, "x")], true],
+  ["409 in_progress", [denial(409, "in_progress")], true],
+  ["a broken stream", [cut("data: one\n\n")], true],
+  ["a refused first attempt", [denial(401, "x")], false],
+  ["a 502 and refusals", [page(502), denial(401, "x"), denial(429, "x"), denial(409, "x")], true],
+  ["a 502 and a success", [page(502), json(201, {})], false],
+  ["a 502 and a recorded error", [page(502), denial(402, "declined")], false],
+  ["a 502 and a replayed 500", [page(502), denial(500, "x", { "Idempotency-Replayed": "true" })], false],
+  ["a 502 and a final 409", [page(502), denial(409, "x", { "X-Should-Retry": "false" })], false],
+  ["a 502 and a final 409 without its header", [page(502), denial(409, "outcome_unknown")], false],
+  ["a 502 and a whole stream", [page(502), whole(event(1))], false],
+  ["a 502 and a failed stream", [page(502), whole(errorEvent({ error: { code: "lost" } }))], false],
+]) {
+  test(`the next equal call ${kept ? "reuses" : "does not reuse"} the key after ${name}`, async (t) => {
+    skipPauses(t);
+    let step;
+    const s = await serve(t, (res) => step(res));
+    const client = createClient();
+    for (step of calls) await client.fetch(s.url, post).then(read, () => {});
+    assert.equal(new Set(s.requests.map((r) => r.key)).size, 1);
+    step = json(200, {});
+    await client.fetch(s.url, { ...post, body: "another" });
+    assert.notEqual(s.requests.at(-1).key, s.requests[0].key);
+    await client.fetch(s.url, post);
+    assert.equal(s.requests.at(-1).key === s.requests[0].key, kept);
+  });
+}
+
+test("a Stop, an abort, ten minutes and newer keys end the reuse of a key", async (t) => {
+  const s = await serve(t, (res) => (res.req.url.startsWith("/stop") ? stopped : denial(500, "x"))(res));
+  const now = t.mock.method(Date, "now", () => 0);
+  const client = createClient(s.options);
+  const send = async (body = "hello") => (await check(await client.fetch(s.url, { ...post, body })).catch((e) => e)).idempotencyKey;
+  const abort = async () => {
+    const controller = new AbortController();
+    const call = client.fetch(s.url, { ...post, signal: controller.signal });
+    s.received(s.requests.length + 1).then(() => controller.abort());
+    await assert.rejects(call, { name: "AbortError" });
+  };
+  const sendMany = async () => {
+    for (let i = 0; i < 100; i++) await send(String(i));
+  };
+  for (const end of [client.stop, abort, () => now.mock.mockImplementation(() => 600_000), sendMany]) {
+    const key = await send();
+    assert.equal(await send(), key);
+    await end();
+    assert.notEqual(await send(), key, String(end));
+  }
+});
+
+test("a failure of the headers function is a failed attempt", async (t) => {
+  skipPauses(t);
+  const s = await serve(t, cut(event(1)), whole(event(2, "[DONE]")), drop);
+  let failures = [new TypeError("offline"), null, new Error("no token"), new Error("no token"), null, null];
+  const headers = () => {
+    const error = failures.length > 1 ? failures.shift() : failures[0];
+    if (error) throw error;
+    return {};
+  };
+  const client = createClient({ ...s.options, headers });
+  assert.deepEqual(await read(await client.fetch(s.url, post)), { chunks: [event(1), event(2, "[DONE]")] });
+
+  const cause = new Error("not logged in");
+  failures = [null, cause];
+  const error = await client.fetch(s.url, post).catch((e) => e);
+  assert.deepEqual([error.code, error.cause, error.idempotencyKey], ["network", cause, s.requests[2].key]);
+  await assert.rejects(client.fetch(`${s.url}/unsent`, post), (e) => e === cause);
+});
+
+test("onStatus reports retries and reconnects, but not the check of a clean end", async (t) => {
+  skipPauses(t);
+  const s = await serve(t, drop, page(502), cut(event(1)), drop, whole(event(2)), noContent, drop);
+  const statuses = [];
+  const client = createClient({ ...s.options, onStatus: (status) => statuses.push(status) });
+  await read(await client.fetch(s.url, post));
+  await assert.rejects(client.fetch(s.url, post), { code: "network" });
+  assert.deepEqual(statuses, Array(3).fill(["retrying", "connected"]).flat());
 });
 
 test("the error of an unreachable server has the key for a later attempt", async (t) => {
@@ -167,14 +266,22 @@ for (const newline of ["\n", "\r\n"]) {
   });
 }
 
-const errorEvent = (data) => `id: RUN:error\nevent: error\ndata: ${JSON.stringify(data)}\n\n`;
 const resumed = "GET /stream RUN:1";
+const last = (n) => whole(event(n) + event(n + 1, "[DONE]"));
 for (const [name, steps, events, code, later] of [
-  ["a cut before the first event repeats the message", [cut(""), whole(event(1))], 1, undefined, ["POST /"]],
-  ["a cut after the opening ID resumes", [cut("id: RUN:0\n"), whole(event(1))], 1, undefined, ["GET /stream RUN:0"]],
-  ["a clean end inside an event resumes", [whole(`${event(1)}data: w`), whole(event(2))], 2, undefined, [resumed]],
-  ["a reconnect survives a proxy's 502", [cut(event(1)), denial(502, "x"), drop, whole(event(2))], 2, undefined, [resumed, resumed, resumed]],
-  ["a pod without Redis is replaced", [cut(event(1) + errorEvent({ error: { code: "unavailable" } })), whole(event(2))], 2, undefined, [resumed]],
+  ["a cut before the first event repeats the message", [cut(""), last(1)], 1, undefined, ["POST /"]],
+  ["a clean end before the first event repeats the message", [whole(""), last(1)], 1, undefined, ["POST /"]],
+  ["a cut after the opening ID resumes", [cut("id: RUN:0\n"), last(1)], 1, undefined, ["GET /stream RUN:0"]],
+  ["a clean end inside an event resumes", [whole(`${event(1)}data: w`), last(2)], 2, undefined, [resumed]],
+  ["a clean end between events resumes", [whole(event(1)), last(2)], 2, undefined, [resumed]],
+  ["a clean end is complete after a 204", [whole(event(1)), noContent], 1, undefined, [resumed]],
+  ["a clean end fails if the pod has died", [whole(event(1)), cut(errorEvent({ error: { code: "lost" } }))], 1, "lost", [resumed]],
+  ["a clean end fails if the route does not know the ID", [whole(event(1)), denial(400, "bad_event_id")], 1, "stream_gone", [resumed]],
+  ["a clean end without IDs is complete", [whole("data: wörd1\n\n")], 1, undefined, []],
+  ["a reconnect survives a proxy's 502", [cut(event(1)), ...Array(9).fill(page(502)), drop, last(2)], 2, undefined, Array(11).fill(resumed)],
+  ["a reconnect survives a 500 and a 522", [cut(event(1)), page(500), page(522), last(2)], 2, undefined, [resumed, resumed, resumed]],
+  ["a reconnect fails after a few 500s", [cut(event(1)), page(500)], 1, "bad_response", Array(5).fill(resumed)],
+  ["a pod without Redis is replaced", [cut(event(1) + errorEvent({ error: { code: "unavailable" } })), last(2)], 2, undefined, [resumed]],
   ["a cut after the last event is complete", [cut(event(1)), noContent], 1, undefined, [resumed]],
   ["an expired answer fails", [cut(event(1)), denial(410, "stream_gone")], 1, "stream_gone", [resumed]],
   ["a login page is not part of the answer", [cut(event(1)), (res) => res.end("<html>")], 1, "bad_response", [resumed]],
@@ -186,21 +293,40 @@ for (const [name, steps, events, code, later] of [
     skipPauses(t);
     const s = await serve(t, ...steps);
     const result = await read(await createClient(s.options).fetch(s.url, post));
-    assert.deepEqual(result.chunks.map((chunk) => /wörd\d/.exec(chunk)?.[0]), ["wörd1", "wörd2"].slice(0, events));
+    assert.deepEqual(result.chunks.flatMap((chunk) => chunk.match(/wörd\d/) ?? []), ["wörd1", "wörd2"].slice(0, events));
     assert.equal(result.code, code);
     assert.deepEqual(s.requests.slice(1).map((r) => `${r.route} ${r.lastID ?? ""}`.trim()), later);
   });
 }
 
-test("a silent connection is replaced", async (t) => {
-  skipPauses(t, 100);
-  const s = await serve(t, open(event(1)), (res) => (res.req.headers["last-event-id"] === "RUN:1" ? whole(event(2)) : noContent)(res));
-  assert.deepEqual(await read(await createClient(s.options).fetch(s.url, post)), { chunks: [event(1), event(2)] });
+const choice = (index, reason) => ({ choices: [{ index, finish_reason: reason }] });
+for (const [name, data, complete] of [
+  ["Anthropic's message_stop", [{ type: "message_stop" }], true],
+  ["Vercel's finish", [{ type: "finish" }], true],
+  ["response.completed", [{ type: "response.completed" }], true],
+  ["Gemini's finishReason", [{ candidates: [{ finishReason: "STOP" }] }], true],
+  ["interaction.completed", [{ event_type: "interaction.completed", interaction: { status: "completed" } }], true],
+  ["an interaction's tool call", [{ event_type: "interaction.completed", interaction: { status: "requires_action" } }], false],
+  ["finish_reason and the usage", [choice(0, null), choice(0, "stop"), { choices: [], usage: {} }], true],
+  ["one of two choices", [choice(0, null), choice(1, null), choice(0, "stop")], false],
+  ["the start of a second response", [{ type: "message_stop" }, { type: "message_start" }], false],
+]) {
+  test(`a stream that ends after ${name} is ${complete ? "complete" : "incomplete"}`, async (t) => {
+    const s = await serve(t, whole(data.map((d, i) => event(i + 1, JSON.stringify(d))).join("")), denial(410, "stream_gone"));
+    const { code } = await read(await createClient(s.options).fetch(s.url, post));
+    assert.equal(code, complete ? undefined : "stream_gone");
+  });
+}
+
+test("the stream route is not asked about another feed", async (t) => {
+  const s = await serve(t, whole("id: 1\ndata: news\n\n"));
+  assert.equal((await read(await createClient(s.options).fetch(`${s.url}/feed`))).code, undefined);
+  assert.equal(s.requests.length, 1);
 });
 
 test("resume gives null, the answer or an error", async (t) => {
   skipPauses(t);
-  const s = await serve(t, noContent, cut(event(1)), whole(event(2)), cut(""), noContent, denial(401, "no_login"));
+  const s = await serve(t, noContent, cut(event(1)), whole(event(2)), noContent, cut(""), noContent, denial(401, "no_login"));
   const client = createClient(s.options);
   assert.equal(await client.resume(), null);
   assert.deepEqual(await read(await client.resume()), { chunks: [event(1), event(2)] });
@@ -212,22 +338,63 @@ test("resume gives null, the answer or an error", async (t) => {
 
 test("stop names the client's own message, and is retried", async (t) => {
   skipPauses(t);
-  const s = await serve(t, open(event(1)), hang, drop, stopped, whole(event(1)));
+  const s = await serve(t, hang, drop, stopped, last(1));
   const client = createClient(s.options);
-  const other = await client.resume();
   const waiting = assert.rejects(client.fetch(s.url, post), { code: "interrupted" });
-  await s.received(2);
+  await s.received(1);
   assert.equal(await client.stop(), true);
   await waiting;
   await (await client.fetch(s.url, post)).text();
-  const [, message, ...rest] = s.requests;
+  const [message, ...rest] = s.requests;
   assert.deepEqual(rest.map((r) => r.route), [`POST /stop?message=${message.key}`, `POST /stop?message=${message.key}`, "POST /"]);
   assert.notEqual(rest[2].key, message.key);
-  await other.body.cancel();
+});
+
+test("stop ends a stream of plain text", async (t) => {
+  const s = await serve(t, (res) => res.writeHead(200, { "Content-Type": "text/plain" }).write("one"), stopped);
+  const client = createClient(s.options);
+  const response = await client.fetch(s.url, post);
+  assert.equal(response.url, `${s.url}/`);
+  const answer = read(response);
+  assert.equal(await client.stop(), true);
+  assert.equal((await answer).code, "interrupted");
+  assert.equal(s.requests[1].route, `POST /stop?message=${s.requests[0].key}`);
+});
+
+for (const aborted of [[], ["upload"], ["answer"], ["answer", "upload"]]) {
+  test(`stop ends a resumed answer beside an upload, after aborts of [${aborted}]`, async (t) => {
+    const s = await serve(t, open(event(1)), hang, stopped);
+    const controllers = { answer: new AbortController(), upload: new AbortController() };
+    const client = createClient(s.options);
+    const answer = read(await client.resume({ signal: controllers.answer.signal }));
+    if (aborted.includes("answer")) controllers.answer.abort();
+    const upload = assert.rejects(client.fetch(`${s.url}/files`, { ...post, signal: controllers.upload.signal }));
+    await s.received(2);
+    if (aborted.includes("upload")) controllers.upload.abort();
+    assert.equal(await client.stop(), true);
+    assert.deepEqual(s.requests.slice(2).map((r) => r.route).sort(), ["POST /stop", `POST /stop?message=${s.requests[1].key}`]);
+    await Promise.all([answer, upload]);
+  });
+}
+
+test("the client's own answer gets only its named Stop, even if it is also resumed", async (t) => {
+  const s = await serve(t, open(event(1)), open(event(1)), stopped);
+  const client = createClient(s.options);
+  for (const response of [await client.fetch(s.url, post), await client.resume()]) await response.body.getReader().read();
+  await client.stop();
+  assert.deepEqual(s.requests.slice(2).map((r) => r.route), [`POST /stop?message=${s.requests[0].key}`]);
+});
+
+test("stop can be called again after it has failed", async (t) => {
+  const s = await serve(t, open(event(1)), denial(401, "no_login"), stopped);
+  const client = createClient(s.options);
+  await client.fetch(s.url, post);
+  await assert.rejects(client.stop(), { code: "no_login" });
+  assert.equal(await client.stop(), true);
 });
 
 test("stop finds a message whose signal was aborted, but not one that has ended or was never sent", async (t) => {
-  const s = await serve(t, whole(event(1)), open(event(1)), stopped);
+  const s = await serve(t, last(1), open(event(1)), stopped);
   const client = createClient(s.options);
   await (await client.fetch(s.url, post)).text();
   const unsent = assert.rejects(client.fetch(s.url, post), { code: "interrupted" });
@@ -266,8 +433,8 @@ test("a redirect is not followed", async (t) => {
 
 test("a call's headers stay on its origin, and the client's headers are computed for each attempt", async (t) => {
   skipPauses(t);
-  const other = await serve(t, whole(event(2)));
-  const s = await serve(t, cut(event(1)), whole(event(2)), cut(event(1)));
+  const other = await serve(t, last(2));
+  const s = await serve(t, cut(event(1)), last(2), cut(event(1)));
   let token = 0;
   for (const { options } of [s, other]) {
     const client = createClient({ ...options, headers: async () => ({ "X-Token": String(++token) }) });
@@ -275,4 +442,59 @@ test("a call's headers stay on its origin, and the client's headers are computed
   }
   const seen = ({ headers, key }) => [headers.authorization, headers["x-token"], key];
   assert.deepEqual([seen(s.requests[1]), seen(other.requests[0])], [["secret", "2", undefined], [undefined, "4", undefined]]);
+});
+
+test("relative URLs are resolved when they are used", async (t) => {
+  skipPauses(t);
+  const s = await serve(t, cut(event(1)), last(2));
+  await (await createClient({ streamURL: "/stream", stopURL: "/stop" }).fetch(s.url, post)).text();
+  assert.equal(s.requests[1].route, "GET /stream");
+});
+
+test("other schemes pass unchanged", async (t) => {
+  skipPauses(t);
+  const blocked = new TypeError("blocked by the security policy");
+  const fetch = t.mock.fn(() => Promise.reject(blocked));
+  await assert.rejects(createClient({ fetch, headers: { Authorization: "secret" } }).fetch("data:,"), (e) => e === blocked);
+  assert.deepEqual(fetch.mock.calls.map((call) => call.arguments), [["data:,", {}]]);
+});
+
+test("check throws the error of a denial, of a handler and of a proxy", async () => {
+  const ok = new Response("ok");
+  assert.deepEqual([await check(ok), await check(null)], [ok, null]);
+  for (const [response, code, message] of [
+    [Response.json({ error: { code: "insufficient_quota", message: "used up" } }, { status: 429 }), "insufficient_quota", "used up"],
+    [Response.json({ error: "already paid" }, { status: 410 }), "bad_response", "already paid"],
+    [Response.json(null, { status: 404 }), "bad_response", "the server sent an unexpected response (status 404)"],
+    [new Response("<html>Bad Gateway</html>", { status: 502 }), "bad_response", "the server is not available (status 502)"],
+  ]) {
+    await assert.rejects(check(response), { name: "ReqlockError", code, message });
+  }
+});
+
+test("events parses any event stream", async () => {
+  const collect = async (response) => {
+    const all = [];
+    for await (const e of events(response)) all.push(e);
+    return all;
+  };
+  const bytes = Buffer.from(": comment\n\ndata:😀\r\ndata:  two\r\nid: 1\r\n\r\nevent: usage\ndata\n\n");
+  assert.deepEqual(await collect(new Response(ReadableStream.from(Array.from(bytes, (byte) => Uint8Array.of(byte))))), [
+    { event: "message", data: "😀\n two", id: "1" },
+    { event: "usage", data: "", id: "1" },
+  ]);
+  assert.deepEqual(await collect(null), []);
+  await assert.rejects(collect(new Response("data: half")), { code: "network" });
+  await assert.rejects(collect(new Response("", { status: 502 })), { code: "bad_response" });
+  await assert.rejects(collect(new Response("<html>", { headers: { "Content-Type": "text/html" } })), { code: "bad_response" });
+});
+
+test("leaving the loop over events closes the connection", async (t) => {
+  let closed;
+  const s = await serve(t, (res) => {
+    closed = once(res, "close");
+    open(event(1))(res);
+  });
+  for await (const { id } of events(await createClient(s.options).fetch(s.url, post))) if (id) break;
+  await closed;
 });

@@ -1,0 +1,115 @@
+// These tests use a fake clock and a fake fetch. Run with: node --test browser/silence.test.js
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setImmediate } from "node:timers/promises";
+import { createClient } from "./reqlock.js";
+
+const url = "http://127.0.0.1/messages";
+const post = { method: "POST", body: "hello" };
+const second = 1000;
+const minute = 60 * second;
+
+// simulate answers the nth request with the nth step. It runs the action until that ends, and resolves to
+// the action's value or error, the time, and the requests.
+async function simulate(t, steps, action) {
+  let now = 0;
+  const timers = new Set();
+  t.mock.method(globalThis, "setTimeout", (run, ms = 0) => {
+    const timer = { run, at: now + ms };
+    timers.add(timer);
+    return timer;
+  });
+  t.mock.method(globalThis, "clearTimeout", (timer) => timers.delete(timer));
+
+  const requests = [];
+  const fetch = (url, { headers, signal }) => {
+    const n = requests.push({ url, signal, key: headers.get("Idempotency-Key") });
+    return new Promise((resolve, reject) => {
+      signal.addEventListener("abort", () => reject(signal.reason));
+      steps[Math.min(n, steps.length) - 1](resolve);
+    });
+  };
+  let result;
+  action(createClient({ streamURL: "http://127.0.0.1/stream", stopURL: "http://127.0.0.1/stop", fetch })).then(
+    (value) => (result = { value }),
+    (error) => (result = { error }),
+  );
+  for (await setImmediate(); !result; await setImmediate()) {
+    const [next] = [...timers].sort((a, b) => a.at - b.at);
+    assert.ok(next && next.at < 60 * minute, "the call hangs");
+    timers.delete(next);
+    now = next.at;
+    next.run();
+  }
+  return { ...result, took: now, requests };
+}
+
+// These functions create steps.
+const silent = () => {};
+const after = (ms, step) => (respond) => setTimeout(() => step(respond), ms);
+const json = (status, body) => (respond) => respond(Response.json(body, { status }));
+const typed = (type, body) => (respond) => respond(new Response(body(), { headers: { "Content-Type": type } }));
+const whole = (text) => typed("text/event-stream", () => text);
+const stalls = (text, type = "text/event-stream") => typed(type, () => new ReadableStream({ start: (c) => c.enqueue(new TextEncoder().encode(text)) }));
+
+const first = "data: one\nid: RUN:1\n\n";
+const done = "data: [DONE]\nid: RUN:2\n\n";
+const paid = json(201, "paid");
+const send = (init) => async (client) => (await client.fetch(url, init)).text();
+const upload = send({ method: "POST", body: new Uint8Array(5 << 20) });
+const sendAndStop = async (client) => (await client.fetch(url, post)) && client.stop();
+
+for (const [name, steps, action, value] of [
+  ["a message", [silent, whole(done)], send(post), done],
+  ["a payment", [silent, paid], send(post), '"paid"'],
+  ["a payment on two dead connections", [silent, silent, paid], send(post), '"paid"'],
+  ["a JSON body", [stalls("{", "application/json"), paid], send(post), '"paid"'],
+  ["an upload", [silent, paid], upload, '"paid"'],
+  ["a stream", [stalls(first), whole(done)], send(post), first + done],
+  ["a stream without its first ID", [stalls(""), whole(done)], send(post), done],
+  ["a reconnect", [stalls(first), silent, whole(done)], send(post), first + done],
+  ["resume", [silent, whole(done)], async (client) => (await client.resume()).text(), done],
+  ["a named Stop", [stalls(first), silent, json(200, { stopped: true })], sendAndStop, true],
+]) {
+  test(`${name} recovers from silence within a minute`, async (t) => {
+    const result = await simulate(t, steps, action);
+    assert.equal(result.value, value);
+    assert.ok(result.took < minute, `${result.took} ms`);
+    assert.ok(new Set(result.requests.map((r) => r.key).filter(Boolean)).size <= 1, "the attempts have different keys");
+  });
+}
+
+const inProgress = json(409, { error: { code: "in_progress" } });
+for (const [name, steps, action] of [
+  ["a queue, while later attempts wait too", [after(9 * minute, paid), silent], send(post)],
+  ["a handler, while later attempts are rejected", [after(9 * minute, paid), inProgress], send(post)],
+  ["a handler whose first connection is dead", [silent, ...Array(60).fill(inProgress), paid], send(post)],
+  ["an upload", [after(15 * minute, paid)], upload],
+  ["an upload whose first connection is dead", [silent, after(2 * minute, paid)], upload],
+]) {
+  test(`a long wait succeeds for ${name}`, async (t) => {
+    const { value, requests } = await simulate(t, steps, action);
+    assert.equal(value, '"paid"');
+    assert.equal(requests.filter((r) => !r.signal.aborted).length, 1, "other attempts are still open");
+  });
+}
+
+test("an upload of 45 seconds does not share the line with a second attempt", async (t) => {
+  assert.equal((await simulate(t, [after(45 * second, paid)], upload)).requests.length, 1);
+});
+
+for (const [name, steps, action, took] of [
+  ["a message", [silent], send(post), 10 * minute],
+  ["a stream without IDs", [stalls("data: one\n\n")], send(post), 10 * minute],
+  ["a named Stop", [stalls(first), silent], sendAndStop, 2 * minute],
+]) {
+  test(`${name} fails after endless silence`, async (t) => {
+    const result = await simulate(t, steps, action);
+    assert.deepEqual([result.error.code, Math.round(result.took / second)], ["network", took / second]);
+  });
+}
+
+test("a silent Stop without a name is not repeated", async (t) => {
+  const { error, took, requests } = await simulate(t, [stalls(first), silent], async (client) => (await client.resume()) && client.stop());
+  assert.deepEqual([error.code, took, requests.length], ["network", 10 * second, 2]);
+});
