@@ -180,11 +180,12 @@ func TestBrowserClientUnitTests(t *testing.T) {
 	require.NoError(t, err, "%s", out)
 }
 
+// The test runs the README's command in a Go module that requires this clone.
 func TestBrowserClientPackageInstalls(t *testing.T) {
 	parallel(t)
-	pkg, err := filepath.Abs("browser")
+	clone, err := os.Getwd()
 	require.NoError(t, err)
-	tsc := filepath.Join(pkg, "_tools/node_modules/.bin/tsc")
+	tsc := filepath.Join(clone, "browser/_tools/node_modules/.bin/tsc")
 	if _, err := os.Stat(tsc); err != nil {
 		testkit.Missing(t, "the npm packages are not installed: run npm ci in browser/_tools")
 	}
@@ -192,20 +193,36 @@ func TestBrowserClientPackageInstalls(t *testing.T) {
 	require.NoError(t, os.CopyFS(dir, os.DirFS("internal/e2e/chatserver/testdata/consumer")))
 	run := func(program string, args ...string) string {
 		cmd := exec.Command(program, args...)
-		cmd.Dir = dir
+		cmd.Dir, cmd.Env = dir, append(os.Environ(), "npm_config_offline=true", "npm_config_audit=false", "GOFLAGS=-mod=mod")
 		out, err := cmd.CombinedOutput()
 		require.NoError(t, err, "%s", out)
 		return strings.TrimSpace(string(out))
 	}
-	run("npm", "install", "--offline", "--no-audit", "./"+run("npm", "pack", "--offline", "--silent", pkg))
+	run("go", "mod", "init", "consumer")
+	run("go", "mod", "edit", "-require=github.com/reqlock/reqlock@v0.0.0", "-replace=github.com/reqlock/reqlock="+clone)
+	run("sh", "-ec", readmeBlock(t, "sh", "npm install"))
+	for _, name := range []string{"package.json", "package-lock.json"} {
+		assert.Regexp(t, `"reqlock": "file:reqlock-[\d.]+\.tgz"`, run("cat", name), "%s depends on this machine", name)
+	}
+	run("npm", "ci")
 	run(tsc, "--strict", "--module", "nodenext", "--target", "es2022", "main.ts")
 	assert.Equal(t, "false", run("node", "main.js"))
+}
+
+// readmeBlock returns the code block of the client's README that starts with prefix.
+func readmeBlock(t *testing.T, language, prefix string) string {
+	readme, err := os.ReadFile("browser/README.md")
+	require.NoError(t, err)
+	_, rest, found := strings.Cut(string(readme), "```"+language+"\n"+prefix)
+	require.True(t, found)
+	block, _, _ := strings.Cut(rest, "```")
+	return prefix + block
 }
 
 func TestOpenAIPackageUsesTheBrowserClient(t *testing.T) {
 	parallel(t)
 	s := startService(t, "-resume")
-	script := startNode(t, "openai.js", s.url)
+	script := startNode(t, "openai.js", s.url, readmeBlock(t, "js", "const openai"))
 	tokens := receive(t, s.runs)
 	tokens <- "one"
 	script.WaitFor("received one")

@@ -3,9 +3,11 @@ import assert from "node:assert/strict";
 import OpenAI from "openai";
 import { createClient } from "../../../../../browser/reqlock.js";
 
-const baseURL = `${process.argv[2]}/v1`;
-const client = createClient({ streamURL: `${baseURL}/sessions/default/stream`, stopURL: `${baseURL}/sessions/default/stop` });
-const openai = new OpenAI({ baseURL, apiKey: "sk-test", fetch: client.fetch, maxRetries: 0 });
+const [origin, readmeLine] = process.argv.slice(2);
+const client = createClient({ streamURL: "/v1/sessions/default/stream", stopURL: "/v1/sessions/default/stop" });
+globalThis.window = { document: {} }; // The SDK detects a browser by window and navigator.
+globalThis.navigator ??= { userAgent: "" };
+const openai = new Function("OpenAI", "client", "location", "token", `${readmeLine}; return openai`)(OpenAI, client, { origin }, "sk-test");
 
 async function ask() {
   let text = "";
