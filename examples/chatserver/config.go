@@ -86,6 +86,7 @@ const (
 	maxLimit             = 999_999_999_999_999 // largest limit that package quota accepts
 	maxSlots             = 10_000              // largest Size that package slots accepts
 	defaultInterruptWait = 5 * time.Second
+	defaultDemoWait      = 15 * time.Second // outlasts the longest answer of the built-in model at its default speed
 )
 
 // parseConfig parses the command line. It returns flag.ErrHelp for -h. Its errors
@@ -94,7 +95,7 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	c := config{
 		listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond,
 		locker: lockerQueue, fallback: fallbackNone,
-		modelDelay: 30 * time.Millisecond, policy: policyWait, wait: 3 * time.Second, replay: 10 * time.Minute,
+		modelDelay: 200 * time.Millisecond, policy: policyWait, wait: 3 * time.Second, replay: 10 * time.Minute,
 	}
 	var redisAddr, upstream, apiKey string
 	flags := flag.NewFlagSet("chatserver", flag.ContinueOnError)
@@ -151,6 +152,8 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 		errs = append(errs, checkWait(c.policy, c.wait))
 	} else if c.policy == policyInterrupt {
 		c.wait = defaultInterruptWait
+	} else if !given["upstream"] && !given["model-delay"] {
+		c.wait = defaultDemoWait
 	}
 	errs = append(errs, checkReplay(c.replay, c.replayPrompts))
 	if given["redis"] {

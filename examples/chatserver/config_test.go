@@ -16,7 +16,7 @@ func noEnv(string) string { return "" }
 func TestParseConfigDefaults(t *testing.T) {
 	c, err := parseConfig(nil, func(string) string { t.Error("the environment was read without -upstream"); return "" })
 	require.NoError(t, err)
-	assert.Equal(t, config{listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond, locker: lockerQueue, modelDelay: 30 * time.Millisecond, policy: policyWait, wait: 3 * time.Second, fallback: fallbackNone, replay: 10 * time.Minute}, c)
+	assert.Equal(t, config{listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond, locker: lockerQueue, modelDelay: 200 * time.Millisecond, policy: policyWait, wait: 15 * time.Second, fallback: fallbackNone, replay: 10 * time.Minute}, c)
 }
 
 func TestParseConfig(t *testing.T) {
@@ -46,6 +46,8 @@ func TestParseConfig(t *testing.T) {
 		{"-policy=interrupt", func(c config) any { return c.wait }, 5 * time.Second},
 		{"-policy=interrupt -wait=2s", func(c config) any { return c.wait }, 2 * time.Second},
 		{"-model-delay=0s", func(c config) any { return c.modelDelay }, time.Duration(0)},
+		{"-model-delay=1s", func(c config) any { return c.wait }, 3 * time.Second},
+		{"-upstream=http://localhost/v1", func(c config) any { return c.wait }, 3 * time.Second},
 		{"-fallback=none", func(c config) any { return c.fallback }, fallbackNone},
 		{"-fallback local", func(c config) any { return c.fallback }, fallbackLocal},
 		{"-fallback=open -redis=redis:6380", func(c config) any { return c.fallback }, fallbackOpen},

@@ -47,7 +47,7 @@ func startPod(t *testing.T, args ...string) *pod {
 
 func launchPod(t *testing.T, args ...string) *proctest.Process {
 	t.Helper()
-	defaults := []string{"-listen", "127.0.0.1:0", "-redis-timeout", testkit.LongTimeout.String()}
+	defaults := []string{"-listen", "127.0.0.1:0", "-model-delay", "30ms", "-redis-timeout", testkit.LongTimeout.String()}
 	return proctest.Start(t, exec.Command(binary(t), append(defaults, args...)...))
 }
 

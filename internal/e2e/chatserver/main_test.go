@@ -46,7 +46,7 @@ type pod struct {
 func startPod(t *testing.T, args ...string) *pod {
 	t.Helper()
 	binary := proctest.Build(t, "github.com/reqlock/reqlock/examples/chatserver")
-	p := proctest.Start(t, exec.Command(binary, append([]string{"-listen", "127.0.0.1:0"}, args...)...))
+	p := proctest.Start(t, exec.Command(binary, append([]string{"-listen", "127.0.0.1:0", "-model-delay", "30ms"}, args...)...))
 	_, url, _ := strings.Cut(p.WaitFor("chatserver: open "), "open ")
 	return &pod{Process: p, url: strings.TrimSuffix(url, "/")}
 }
