@@ -14,6 +14,10 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit"
 )
 
+// Host is a name that Chromium resolves to 127.0.0.1. Unlike localhost, it is not a secure
+// context, so its pages lack APIs such as crypto.randomUUID.
+const Host = "app.test"
+
 // idle contains the Chromium processes that no test is using. Starting a process
 // takes longer than most tests. Tests cannot use one process concurrently, because
 // Chromium throttles background tabs.
@@ -85,6 +89,8 @@ func start(t *testing.T) process {
 		chromedp.Flag("disable-background-networking", true),
 		chromedp.Flag("disable-component-update", true),
 		chromedp.Flag("disable-sync", true),
+		chromedp.Flag("host-resolver-rules", "MAP "+Host+" 127.0.0.1"),
+		chromedp.Flag("no-proxy-server", true),
 		chromedp.WindowSize(1280, 900))
 	ctx, cancel := chromedp.NewContext(ctx)
 	c := process{ctx, func() { _ = chromedp.Cancel(ctx); cancel(); stop() }}

@@ -2,7 +2,6 @@ package guides_test
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -39,7 +38,7 @@ func TestMain(m *testing.M) {
 // A site is two pods of the chat guide behind a proxy, with a model that the test controls.
 type site struct {
 	t     *testing.T
-	page  string // path of the page under test
+	page  string // URL of the page under test
 	redis *redistest.Server
 	pods  [2]pod
 	calls chan modelCall
@@ -49,6 +48,7 @@ type site struct {
 	moves          atomic.Int32 // selects the pod
 	posts, streams atomic.Int32 // requests to the message and stream routes
 	offline        atomic.Bool
+	noPods         atomic.Bool            // whether the proxy responds with its error page
 	cutAfter       atomic.Pointer[string] // bytes after which the proxy aborts one response
 }
 
@@ -61,8 +61,8 @@ type modelCall struct {
 // expensive is a word for which the model reports more tokens than the monthly budget allows.
 const expensive = "expensive"
 
-func startSite(t *testing.T, page string, bundle []byte) *site {
-	s := &site{t: t, page: page, redis: redistest.Start(t), calls: make(chan modelCall, 8), routes: http.NewServeMux()}
+func startSite(t *testing.T, path string, bundle []byte) *site {
+	s := &site{t: t, redis: redistest.Start(t), calls: make(chan modelCall, 8), routes: http.NewServeMux()}
 	model := serve(t, http.HandlerFunc(s.serveModel))
 	for i := range s.pods {
 		s.pods[i] = startPod(t, proctest.Build(t, chatProgram), "REDIS_ADDR="+s.redis.Addr(), "OPENAI_BASE_URL="+model.URL, "OPENAI_API_KEY=test")
@@ -87,6 +87,10 @@ func startSite(t *testing.T, page string, bundle []byte) *site {
 		switch {
 		case s.offline.Load():
 			panic(http.ErrAbortHandler)
+		case s.noPods.Load():
+			w.WriteHeader(http.StatusBadGateway)
+			_, _ = io.WriteString(w, "<html><h1>502 Bad Gateway</h1></html>")
+			return
 		case strings.HasSuffix(r.URL.Path, "/stream"):
 			s.streams.Add(1)
 		case r.Method == http.MethodPost:
@@ -94,6 +98,7 @@ func startSite(t *testing.T, page string, bundle []byte) *site {
 		}
 		s.routes.ServeHTTP(w, r)
 	}))
+	s.page = s.proxy.URL + path
 	t.Cleanup(func() { assert.Empty(t, s.calls, "the model was called too often") })
 	return s
 }
@@ -205,59 +210,8 @@ func bundleUseChat(t *testing.T) []byte {
 	return bundle
 }
 
-type tab struct {
-	t   *testing.T
-	ctx context.Context
-}
-
 func (s *site) open(chat string) tab {
 	b := tab{s.t, chromium.Tab(s.t)}
-	b.do(chromedp.Navigate(s.proxy.URL + s.page + "?chat=" + chat))
+	b.do(chromedp.Navigate(s.page + "?chat=" + chat))
 	return b
-}
-
-func (b tab) do(steps ...chromedp.Action[chromedp.Void]) {
-	b.t.Helper()
-	require.NoError(b.t, chromedp.Do(b.ctx, steps...))
-}
-
-func (b tab) run(script string) {
-	b.t.Helper()
-	_, err := chromedp.Run(b.ctx, chromedp.Evaluate[bool](script+"; true"))
-	require.NoError(b.t, err)
-}
-
-// until waits until a JavaScript expression is true.
-func (b tab) until(expression string) {
-	b.t.Helper()
-	if _, err := chromedp.Run(b.ctx, chromedp.Poll[bool](expression)); err != nil {
-		text, _ := chromedp.Run(b.ctx, chromedp.Evaluate[string]("document.body.innerText"))
-		b.t.Fatalf("%s: %v; the page shows %q", expression, err, text)
-	}
-}
-
-const ready = `document.querySelector("#send")?.disabled === false`
-
-// say sends a message with a double click.
-func (b tab) say(text string) {
-	b.t.Helper()
-	b.until(ready)
-	at, err := chromedp.Run(b.ctx, chromedp.Evaluate[[2]float64](fmt.Sprintf(`document.querySelector("#text").value = %q;
-		(({ x, y }) => [x + 9, y + 9])(document.querySelector("#send").getBoundingClientRect())`, text)))
-	require.NoError(b.t, err)
-	b.do(chromedp.MouseClickXY(at[0], at[1]), chromedp.MouseClickXY(at[0], at[1], chromedp.ClickCount(2)))
-}
-
-// shows waits until the page has exactly these messages, followed by its error if it has one.
-func (b tab) shows(texts ...string) {
-	b.t.Helper()
-	b.until(fmt.Sprintf(`[...document.querySelectorAll("#log p"), document.querySelector("#error")].map((p) => p?.textContent).filter(Boolean).join("|") === %q`, strings.Join(texts, "|")))
-}
-
-// endsWith is like shows, for a page that has stopped reading.
-func (b tab) endsWith(texts ...string) {
-	b.t.Helper()
-	b.shows(texts...)
-	b.until(ready)
-	b.shows(texts...)
 }

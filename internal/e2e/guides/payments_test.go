@@ -13,13 +13,16 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
+	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-const webhookSecret = "whsec_ZGVtby1zZWNyZXQ="
+const (
+	paymentProgram = "github.com/reqlock/reqlock/internal/e2e/guides/payments"
+	webhookSecret  = "whsec_ZGVtby1zZWNyZXQ="
+)
 
 // A paymentService consists of two pods of the payment guide, and a database of their own.
 type paymentService struct {
@@ -28,7 +31,7 @@ type paymentService struct {
 }
 
 func startPaymentService(t *testing.T, binary, db string) paymentService {
-	pgtest.Exec(t, db, firstBlock(t, "payments.md", "sql"))
+	pgtest.Exec(t, db, codeBlocks(t, "payments.md", "sql")[0])
 	s := paymentService{binary: binary, db: db}
 	for range 2 {
 		s.pods = append(s.pods, startPod(t, binary, "DATABASE_URL="+db, "WEBHOOK_SECRET="+webhookSecret))
@@ -65,7 +68,7 @@ func (p pod) retry(t *testing.T, action, idempotencyKey string) (status int, bod
 }
 
 func TestPaymentGuide(t *testing.T) {
-	binary := build(t, firstBlock(t, "payments.md", "go"))
+	binary := proctest.Build(t, paymentProgram)
 	run := func(name string, test func(*testing.T, paymentService)) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -81,9 +84,7 @@ func TestPaymentGuide(t *testing.T) {
 		require.Equal(t, http.StatusCreated, status, body)
 		require.Contains(t, s.pods[1].Output(), `provider: charge "42" `+operation)
 	})
-	for command, providerCalls := range map[string]int{"resolve": 0, "allow-retry": 1} {
-		run(command, func(t *testing.T, s paymentService) { testRepair(t, s, command, providerCalls) })
-	}
+	run("allow-retry", testAllowRetry)
 	t.Run("a payment stays invisible until the standby has it", func(t *testing.T) {
 		t.Parallel()
 		testVanishedStandby(t, startPaymentService(t, binary, pgtest.Start(t).URL("postgres")))
@@ -140,7 +141,7 @@ func testWebhooks(t *testing.T, s paymentService) {
 	s.pods[1].shutDown(t) // The other pod has logged the wrong signature.
 }
 
-func testRepair(t *testing.T, s paymentService, command string, providerCalls int) {
+func testAllowRetry(t *testing.T, s paymentService) {
 	s.pods[0].begin("refund", "c")
 	s.pods[0].Kill()
 	_, body := s.pods[1].retry(t, "refund", "c")
@@ -150,14 +151,14 @@ func testRepair(t *testing.T, s paymentService, command string, providerCalls in
 	require.NotNil(t, logged, s.pods[1].Output())
 
 	repair := func() ([]byte, error) {
-		cmd := exec.Command(s.binary, command, logged[1], logged[2])
+		cmd := exec.Command(s.binary, "allow-retry", logged[1], logged[2])
 		cmd.Env = []string{"DATABASE_URL=" + s.db}
 		return cmd.CombinedOutput()
 	}
 	out, err := repair()
 	require.NoError(t, err, "%s", out)
 	require.Equal(t, http.StatusAccepted, s.pods[1].post(t, "refund", "c").StatusCode)
-	require.Equal(t, providerCalls, strings.Count(s.pods[1].Output(), "provider: refund"))
+	require.Equal(t, 1, strings.Count(s.pods[1].Output(), "provider: refund"))
 	_, err = repair()
 	require.Error(t, err, "a complete operation was repaired")
 }
@@ -185,7 +186,7 @@ func testVanishedStandby(t *testing.T, s paymentService) {
 	require.Zero(t, s.count(t, "orders WHERE paid"))
 
 	setStandby("")
-	for deadline := time.Now().Add(testkit.LongTimeout); s.pods[1].post(t, "pay", "a").StatusCode != http.StatusCreated; time.Sleep(100 * time.Millisecond) {
+	for deadline := time.Now().Add(time.Minute); s.pods[1].post(t, "pay", "a").StatusCode != http.StatusCreated; time.Sleep(100 * time.Millisecond) {
 		require.True(t, time.Now().Before(deadline), "the payment is not replayed")
 	}
 	require.NotContains(t, s.pods[1].Output(), "provider:")

@@ -27,32 +27,32 @@ func read(t *testing.T, path string) string {
 	return string(text)
 }
 
-// firstBlock returns the first code block of a guide in the given language.
-func firstBlock(t *testing.T, guide, language string) string {
+// codeBlocks returns the code blocks of a guide in the given language.
+func codeBlocks(t *testing.T, guide, language string) (blocks []string) {
 	t.Helper()
-	block := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(read(t, "../../../docs/guides/"+guide))
-	require.NotNil(t, block)
-	return block[1]
+	for _, match := range regexp.MustCompile("(?s)```"+language+"\n(.*?)```").FindAllStringSubmatch(read(t, "../../../docs/guides/"+guide), -1) {
+		blocks = append(blocks, match[1])
+	}
+	require.NotEmpty(t, blocks)
+	return blocks
 }
 
-// build compiles source in a new module. That module requires the same versions as this one, so
-// the test needs no network.
-func build(t *testing.T, source string) string {
-	t.Helper()
-	root, err := filepath.Abs("../../..")
-	require.NoError(t, err)
-	dir := t.TempDir()
-	for name, text := range map[string]string{"main.go": source, "go.mod": read(t, "../go.mod"), "go.sum": read(t, "../go.sum")} {
-		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
-	}
-	for _, args := range [][]string{
-		{"-C", dir, "mod", "edit", "-module=guide", "-replace=github.com/reqlock/reqlock=" + root},
-		{"-C", dir, "build"},
+// The tests run the files, so a guide must show each of them whole.
+func TestGuidesShowTheirFiles(t *testing.T) {
+	for name, extra := range map[string][]string{
+		"chat":     {"testdata/usechat/chat.js", "testdata/usechat/Conversation.jsx"},
+		"payments": nil,
 	} {
-		out, err := exec.Command("go", args...).CombinedOutput()
-		require.NoError(t, err, "%s", out)
+		guide := read(t, "../../../docs/guides/"+name+".md")
+		files, err := filepath.Glob(name + "/*")
+		require.NoError(t, err)
+		for _, file := range append(files, extra...) {
+			source := strings.TrimPrefix(read(t, file), "// Chat is the program of docs/guides/chat.md.\n")
+			assert.True(t, strings.Contains(guide, "\n"+source+"```\n"), "the guide does not show %s", file)
+			assert.Contains(t, guide, "`"+filepath.Base(file)+"`")
+		}
+		assert.NotContains(t, guide, "reqlock/internal")
 	}
-	return filepath.Join(dir, "guide")
 }
 
 type pod struct {

@@ -48,7 +48,6 @@ func (s *service) answer(c *gin.Context) {
 		fail(c, http.StatusBadGateway, "the model is unavailable", err)
 		return
 	}
-	c.Header("X-Accel-Buffering", "no") // Otherwise nginx delays the events.
 	c.Header("X-Vercel-AI-UI-Message-Stream", "v1")
 	send := func(event any) { c.SSEvent("", event); c.Writer.Flush() }
 	answer, finished := message{ID: rand.Text(), Role: "assistant"}, false

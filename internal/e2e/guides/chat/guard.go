@@ -27,7 +27,7 @@ func newRouter(locks lock.Locker, s *service, limits ...middleware.Option) (http
 		return nil, err
 	}
 	router := gin.New()
-	router.Use(recovery)
+	router.Use(gin.Recovery(), ginlock.QuietAborts()) // A stopped answer is not a crash.
 	router.GET("/", servePage)
 	router.GET("/reqlock.js", gin.WrapF(browser.ServeScript))
 

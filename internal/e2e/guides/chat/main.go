@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"os"
 	"os/signal"
-	"runtime/debug"
 	"syscall"
 	"time"
 
@@ -64,22 +63,3 @@ func run() error {
 var page []byte
 
 func servePage(c *gin.Context) { c.Data(http.StatusOK, "text/html; charset=utf-8", page) }
-
-// recovery replaces gin.Recovery, which logs every stopped answer as a crash. After a response
-// has begun, the panic must continue, so that net/http aborts the response.
-func recovery(c *gin.Context) {
-	defer func() {
-		p := recover()
-		if p == nil {
-			return
-		}
-		if p != http.ErrAbortHandler {
-			log.Printf("panic: %v\n%s", p, debug.Stack())
-		}
-		if p == http.ErrAbortHandler || c.Writer.Written() {
-			panic(http.ErrAbortHandler)
-		}
-		fail(c, http.StatusInternalServerError, "internal error", nil)
-	}()
-	c.Next()
-}

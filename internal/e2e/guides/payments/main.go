@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	_ "embed"
 	"errors"
 	"log"
 	"net/http"
@@ -16,12 +17,16 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 	webhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 
+	"github.com/reqlock/reqlock/browser"
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/pglock"
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
+
+//go:embed index.html
+var page []byte
 
 func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -48,7 +53,9 @@ func main() {
 
 	gin.SetMode(gin.ReleaseMode)
 	router := gin.New()
-	router.Use(gin.Recovery())
+	router.Use(gin.Recovery(), ginlock.QuietAborts())
+	router.GET("/", func(c *gin.Context) { c.Data(http.StatusOK, "text/html; charset=utf-8", page) })
+	router.GET("/reqlock.js", gin.WrapF(browser.ServeScript))
 	router.POST("/orders/:order/pay", authenticate, ginlock.Wrap(payments), transact(pool, pay))
 	router.POST("/orders/:order/refund", authenticate, ginlock.Wrap(refunds), refund)
 	router.POST("/webhooks", ginlock.Wrap(events), transact(pool, receive))

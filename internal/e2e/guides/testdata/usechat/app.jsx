@@ -1,10 +1,11 @@
-// A page with useChat that has the same elements as the page of the chat guide.
+// The page of the chat guide's component. With ?chat=script or ?chat=tools, a test controls window.chat instead.
 import { Chat, useChat } from "@ai-sdk/react";
 import { DefaultChatTransport, lastAssistantMessageIsCompleteWithToolCalls } from "ai";
-import { useEffect, useState } from "react";
+import { StrictMode } from "react";
 import { createRoot } from "react-dom/client";
 import { createClient } from "reqlock";
-import { openChat } from "./chat.js";
+import { Conversation } from "./Conversation.jsx";
+import { openChat, textOf } from "./chat.js";
 
 // openToolChat has a tool that runs in the browser. The guide's server has no tools.
 function openToolChat() {
@@ -13,32 +14,22 @@ function openToolChat() {
     sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithToolCalls,
     onToolCall: ({ toolCall }) => void chat.addToolOutput({ tool: toolCall.toolName, toolCallId: toolCall.toolCallId, output: "sunny" }),
   });
-  return { chat, loaded: Promise.resolve() };
+  return { chat };
 }
 
-const id = new URLSearchParams(location.search).get("chat");
-const { chat, stop, loaded } = id === "tools" ? openToolChat() : openChat(id, { Authorization: "Bearer ann-token" });
-window.chat = chat;
-
-function App() {
-  const { messages, sendMessage, status, error } = useChat({ chat });
-  const [loading, setLoading] = useState(true);
-  useEffect(() => void loaded.then(() => setLoading(false)), []);
-  const busy = loading || status === "submitted" || status === "streaming";
-  const submit = (event) => {
-    event.preventDefault();
-    sendMessage({ text: event.target.text.value });
-    event.target.reset();
-  };
+function Transcript() {
+  const { messages, error } = useChat({ chat: window.chat });
   return (
-    <form onSubmit={submit}>
-      <input id="text" required />
-      <button id="send" disabled={busy}>Send</button>
-      <button id="stop" type="button" disabled={!busy} onClick={stop}>Stop</button>
-      <div id="log">{messages.map((m) => <p key={m.id} className={m.role}>{m.parts.map((part) => part.text)}</p>)}</div>
-      <p id="error">{error?.code === "interrupted" ? "Stopped." : error?.message}</p>
-    </form>
+    <>
+      <div id="log">{messages.map((m) => <p key={m.id}>{textOf(m)}</p>)}</div>
+      <p id="error">{error?.message}</p>
+    </>
   );
 }
 
-createRoot(document.getElementById("root")).render(<App />);
+const id = new URLSearchParams(location.search).get("chat");
+const headers = { Authorization: "Bearer ann-token" };
+if (id === "script") Object.assign(window, openChat(id, { headers }));
+if (id === "tools") Object.assign(window, openToolChat());
+const page = window.chat ? <Transcript /> : <Conversation id={id} headers={headers} />;
+createRoot(document.getElementById("root")).render(<StrictMode>{page}</StrictMode>);

@@ -1,0 +1,153 @@
+package guides_test
+
+import (
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/chromedp/chromedp"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/e2e/chromium"
+	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/pgtest"
+	"github.com/reqlock/reqlock/internal/testkit/proctest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+)
+
+// nginxConfig has none of the recommended settings, so nginx buffers and uses HTTP/1.0. The
+// second pod is a backup, so that a test knows which pod runs a request.
+const nginxConfig = `
+daemon off;
+master_process off;
+pid nginx.pid;
+error_log stderr notice;
+events {}
+http {
+	access_log off;
+	client_body_temp_path tmp;
+	proxy_temp_path tmp;
+	fastcgi_temp_path tmp;
+	uwsgi_temp_path tmp;
+	scgi_temp_path tmp;
+	upstream pods {
+		server %s;
+		server %s backup;
+	}
+	server {
+		listen %s;
+		location / { proxy_pass http://pods; }
+		%s
+	}
+}
+`
+
+// startNginx returns the URL of an nginx in front of two pods. locations adds routes.
+func startNginx(t *testing.T, pods []pod, locations string) (url string) {
+	nginx, dir, addr := testkit.Program(t, "nginx", "apt-get install nginx"), t.TempDir(), redistest.FreeAddr(t)
+	config := filepath.Join(dir, "nginx.conf")
+	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, pods[0].addr, pods[1].addr, addr, locations), 0o600))
+	// nginx logs its version after it has opened the socket.
+	proctest.Start(t, exec.Command(nginx, "-p", dir, "-c", config, "-e", "stderr")).WaitFor(": nginx/")
+	_, port, err := net.SplitHostPort(addr)
+	require.NoError(t, err)
+	return "http://" + net.JoinHostPort(chromium.Host, port)
+}
+
+func TestChatPagesBehindNginx(t *testing.T) {
+	const failed = "The answer failed. Please try again."
+	onBothPages(t, map[string]scenario{
+		"a pod is killed during an answer": func(t *testing.T, s *site, b tab) {
+			b.until(`!isSecureContext`)
+			begin(s, b)
+			s.pods[0].Kill()
+			b.endsWith("hi", "one ", failed)
+			b.screenshot()
+			b.say("again")
+			s.nextCall().finish("two")
+			b.endsWith("hi", "again", "two")
+		},
+		"a pod is killed before the first word": func(t *testing.T, s *site, b tab) {
+			b.say("hi")
+			s.nextCall()
+			s.pods[0].Kill()
+			b.hasText("#status", "Waiting for the server…")
+			b.hasText("#error", failed)
+			b.hasText("#text", "hi")
+			require.Empty(t, s.calls, "a retry has called the model")
+			b.doubleClick("#send")
+			s.nextCall().finish("one")
+			b.endsWith("hi", "one")
+		},
+		// After the second step, nginx avoids both pods for some seconds, and responds with 502.
+		"a rolling deploy": func(t *testing.T, s *site, b tab) {
+			call := begin(s, b)
+			s.pods[0].Terminate()
+			s.until(func() bool { return !s.pods[0].accepts() })
+			call.finish("two")
+			b.endsWith("hi", "one two")
+			transcript := []string{"hi", "one two"}
+			for i, p := range s.pods {
+				if i > 0 {
+					p.Terminate()
+				}
+				require.Zero(t, p.ExitCode())
+				question, answer := fmt.Sprint("question ", i), fmt.Sprint("answer ", i)
+				b.say(question)
+				s.nextCall().finish(answer)
+				transcript = append(transcript, question, answer)
+				b.endsWith(transcript...)
+				p.Restart()
+				s.until(p.accepts)
+			}
+		},
+	}, func(s *site) {
+		reactPage := fmt.Sprintf(`location ~ ^/(usechat|app\.js)$ { proxy_pass %s; }`, s.proxy.URL)
+		s.page = startNginx(s.t, s.pods[:], reactPage) + strings.TrimPrefix(s.page, s.proxy.URL)
+	})
+}
+
+func TestPaymentFormBehindNginx(t *testing.T) {
+	// pay returns when the first pod calls the provider.
+	pay := func(t *testing.T) (paymentService, tab) {
+		chromium.Parallel(t)
+		s := startPaymentService(t, proctest.Build(t, paymentProgram), pgtest.Database(t))
+		b := tab{t, chromium.Tab(t)}
+		b.do(chromedp.Navigate(startNginx(t, s.pods, "")))
+		b.until(`!isSecureContext`)
+		b.doubleClick("button")
+		s.pods[0].WaitFor("provider: charge")
+		return s, b
+	}
+	requireOneCharge := func(t *testing.T, s paymentService, b tab) {
+		b.hasText("p", "Paid.")
+		calls := regexp.MustCompile(`provider: charge .*`).FindAllString(s.pods[0].Output()+s.pods[1].Output(), -1)
+		require.Len(t, calls, 2, "the kill has missed the provider call")
+		assert.Len(t, slices.Compact(calls), 1, "the provider has received different operation IDs")
+	}
+
+	t.Run("a pod is killed", func(t *testing.T) {
+		s, b := pay(t)
+		s.pods[0].Kill()
+		requireOneCharge(t, s, b)
+	})
+	t.Run("all pods are killed, and the user pays again", func(t *testing.T) {
+		s, b := pay(t)
+		s.pods[1].Kill()
+		s.pods[0].Kill()
+		b.hasText("p", "the server is not available (status 502)")
+		b.screenshot()
+		s.pods[1].Restart()
+		require.Eventually(t, s.pods[1].accepts, time.Minute, 10*time.Millisecond)
+		b.doubleClick("button")
+		requireOneCharge(t, s, b)
+	})
+}
