@@ -36,6 +36,8 @@ export function createClient(options = {}) {
   const running = new Set();
   /** @type {Map<Kind, Call>} The latest call of each kind, if it ended while its answer may still run on the server. */
   const abandoned = new Map();
+  /** @type {Map<Call, Promise<boolean>>} The Stops without a result. A second click waits for them too. */
+  const stopping = new Map();
   /** @type {Promise<unknown> | undefined} */
   let unnamedStop;
 
@@ -96,17 +98,22 @@ export function createClient(options = {}) {
       keys.drop(call.key);
     }
     abandoned.clear();
-    const stops = stopTargets(calls).map(async (call) => {
-      const stopped = call.stop(stopURL);
-      if (call.kind === "resume") unnamedStop = stopped.catch(() => {});
-      try {
-        return await stopped;
-      } catch (error) {
-        if (running.size === 0 && !abandoned.has(call.kind)) abandoned.set(call.kind, call); // The application can call stop again.
-        throw error;
-      }
-    });
-    return (await Promise.all(stops)).includes(true);
+    for (const call of stopTargets(calls)) stopping.set(call, sendStop(call, stopURL));
+    return (await Promise.all(stopping.values())).includes(true);
+  }
+
+  /** @param {Call} call @param {string | URL} stopURL */
+  async function sendStop(call, stopURL) {
+    const stopped = call.stop(stopURL);
+    if (call.kind === "resume") unnamedStop = stopped.catch(() => {});
+    try {
+      return await stopped;
+    } catch (error) {
+      if (running.size === 0 && !abandoned.has(call.kind)) abandoned.set(call.kind, call); // The application can call stop again.
+      throw error;
+    } finally {
+      stopping.delete(call);
+    }
   }
 
   return { fetch, resume, stop };

@@ -385,11 +385,11 @@ test("the client's own answer gets only its named Stop, even if it is also resum
   assert.deepEqual(s.requests.slice(2).map((r) => r.route), [`POST /stop?message=${s.requests[0].key}`]);
 });
 
-test("stop can be called again after it has failed", async (t) => {
+test("a double click on Stop shares one result, and a later click tries again", async (t) => {
   const s = await serve(t, open(event(1)), denial(401, "no_login"), stopped);
   const client = createClient(s.options);
   await client.fetch(s.url, post);
-  await assert.rejects(client.stop(), { code: "no_login" });
+  await Promise.all([client.stop(), client.stop()].map((stop) => assert.rejects(stop, { code: "no_login" })));
   assert.equal(await client.stop(), true);
 });
 
