@@ -1,0 +1,172 @@
+package keyfuncs
+
+import (
+	"net/http"
+	"strconv"
+	"strings"
+	"unsafe"
+
+	"github.com/tidwall/gjson"
+
+	"github.com/reqlock/reqlock/internal/request/reqbody"
+)
+
+// JSON returns a Func that reads a value from the JSON body. Like most handlers, it
+// ignores the Content-Type. The path is a [gjson path] of keys and array indexes,
+// separated by dots: "user", "metadata.session_id", "items.0.id". A backslash
+// escapes the next character: `odd\.key`. JSON panics if the path has wildcards,
+// queries, modifiers or multipaths, because these select several values.
+//
+// The value can be a string, a number or a boolean. Numbers are normalized: 1, 1.0
+// and 1e0 give "1". Integers are exact, and other numbers are rounded to a float64.
+// The number 1 and the string "1" give the same key, as do true and "true".
+//
+// JSON ignores a byte order mark and decompresses a gzip body. The handler
+// receives the original bytes. Other encodings are ErrMalformed.
+//
+// An empty body, an absent key, null and "" are ErrMissing. For the size limit, see [MaxBody].
+// These cases are ErrMalformed:
+//   - The body is not valid JSON or not valid UTF-8.
+//   - The path ends at an object or array, or continues after another type of value.
+//   - An object contains a key of the path twice, or in different letter case.
+//
+// [gjson path]: https://github.com/tidwall/gjson/blob/master/SYNTAX.md
+func JSON(path string) Func {
+	const source = "JSON"
+	segments := mustPath(path)
+	return func(r *http.Request) (string, error) {
+		doc, err := reqbody.PeekJSON(r)
+		if err != nil {
+			return "", bodyError(source, path, err)
+		}
+		// The buffer never changes, so gjson can read it without a copy.
+		value := gjson.Parse(unsafe.String(unsafe.SliceData(doc), len(doc)))
+		for _, segment := range segments {
+			var problem string
+			if value, problem = member(value, segment); problem != "" {
+				return "", malformed(source, path, problem)
+			}
+		}
+		text, problem := scalar(value)
+		if problem != "" {
+			return "", malformed(source, path, problem)
+		}
+		if len(text) > MaxBody {
+			return "", malformed(source, path, valueTooLong)
+		}
+		if text == "" {
+			return "", missing(source, path)
+		}
+		return strings.Clone(text), nil // the key must not keep the body in memory
+	}
+}
+
+// member returns the child of value with a key or index, or the zero Result.
+func member(value gjson.Result, segment string) (found gjson.Result, problem string) {
+	switch {
+	case value.Type == gjson.Null: // null, or absent since an earlier segment
+		return gjson.Result{}, ""
+	case value.IsObject():
+		return memberOf(value, segment)
+	case value.IsArray():
+		index, err := strconv.ParseUint(segment, 10, 31)
+		if err != nil {
+			return gjson.Result{}, "an array is where an object should be"
+		}
+		value.ForEach(func(_, element gjson.Result) bool {
+			if index == 0 {
+				found = element
+				return false
+			}
+			index--
+			return true
+		})
+		return found, ""
+	}
+	return gjson.Result{}, "a plain value is where an object should be"
+}
+
+// memberOf rejects ambiguous keys. gjson takes the first of two equal keys, but
+// encoding/json takes the last and ignores case. A client that sent both could
+// lock one value while the handler works on the other.
+func memberOf(object gjson.Result, name string) (found gjson.Result, problem string) {
+	count := 0
+	object.ForEach(func(key, value gjson.Result) bool {
+		if !strings.EqualFold(key.Str, name) {
+			return true
+		}
+		if key.Str != name {
+			problem = "a key is written in another case"
+		}
+		found = value
+		count++
+		return count < 2
+	})
+	if count > 1 {
+		problem = "a key is given more than once"
+	}
+	return found, problem
+}
+
+// scalar converts value to a key. It returns "" if value is null or absent.
+func scalar(value gjson.Result) (text, problem string) {
+	switch value.Type {
+	case gjson.Null:
+		return "", ""
+	case gjson.String:
+		return value.Str, ""
+	case gjson.True, gjson.False:
+		return value.Raw, ""
+	case gjson.Number:
+		return number(value.Raw)
+	}
+	return "", "an object or array makes no key"
+}
+
+// number normalizes a JSON number. Plain integers keep their digits, because a
+// float64 cannot represent all IDs above 1<<53. Other numbers are rounded, because
+// a handler decodes them as a float64 too.
+func number(raw string) (text, problem string) {
+	if !strings.ContainsAny(raw, ".eE") && raw != "-0" {
+		return raw, ""
+	}
+	f, err := strconv.ParseFloat(raw, 64)
+	if err != nil {
+		return "", "a number is out of range"
+	}
+	if f == 0 { // not "-0"
+		return "0", ""
+	}
+	return strconv.FormatFloat(f, 'f', -1, 64), ""
+}
+
+// mustPath splits a path into its keys and indexes.
+func mustPath(path string) []string {
+	var segments []string
+	var segment []byte
+	end := func() {
+		if len(segment) == 0 {
+			panic("keyfuncs: JSON: path " + strconv.Quote(path) + ": a key is empty")
+		}
+		segments = append(segments, string(segment))
+		segment = nil
+	}
+	for i := 0; i < len(path); i++ {
+		c := path[i]
+		switch {
+		case c == '.':
+			end()
+			continue
+		case c == '\\':
+			if i++; i == len(path) {
+				panic("keyfuncs: JSON: path " + strconv.Quote(path) + ": nothing follows the last backslash")
+			}
+			c = path[i]
+		case strings.IndexByte("*?#|@!{}[]()", c) >= 0:
+			panic("keyfuncs: JSON: path " + strconv.Quote(path) + ": only keys and indexes with dots between make a key; write \\" + string(c) + " for the character itself")
+		}
+		segment = append(segment, c)
+	}
+	end()
+	return segments
+}
