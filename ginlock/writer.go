@@ -74,7 +74,8 @@ func (w *writer) begin() {
 		replace(w.Header(), w.held)
 		w.held = nil
 		w.ResponseWriter.WriteHeader(w.status)
-		if w.discarded = respwriter.LateError(w.ctx, w.status, w.Header()); !w.discarded {
+		w.discarded = respwriter.LateError(w.ctx, w.status, w.Header())
+		if !w.discarded {
 			w.client.WriteHeaderNow() // no other goroutine uses gin's writer before the body starts
 		}
 		replace(w.Header(), late)

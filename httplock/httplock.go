@@ -40,7 +40,7 @@ func Wrap(g *middleware.Guard) func(http.Handler) http.Handler {
 		panic("httplock: Wrap: the Guard is nil")
 	}
 	return func(next http.Handler) http.Handler {
-		if f, ok := next.(http.HandlerFunc); next == nil || ok && f == nil {
+		if f, ok := next.(http.HandlerFunc); next == nil || (ok && f == nil) {
 			panic("httplock: the handler to wrap is nil")
 		}
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -128,7 +128,7 @@ func (c *claim) bodyForHooks(b *blocks.Buffer) []byte {
 
 // tombstone returns the record that rejects retries, or nil if they may run.
 func (c *claim) tombstone(reason middleware.Reason) *record {
-	if !c.entry.Keyed || c.Repeatable && reason != middleware.ResponseTooLarge {
+	if !c.entry.Keyed || (c.Repeatable && reason != middleware.ResponseTooLarge) {
 		return nil
 	}
 	return &record{work: c.entry.Work, state: tombstone, reason: string(reason)}

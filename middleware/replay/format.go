@@ -304,7 +304,8 @@ func (d *decoder) singleBlock() body {
 	flushes = flushes[:len(flushes)-len(d.rest)]
 	coding, size := d.byte(), d.number(blocks.MaxBody)
 	block, err := blocks.FromFields(size, d.rest, flushes)
-	if d.rest = ""; err != nil || coding > compressed || block.Compressed() != (coding == compressed) {
+	d.rest = ""
+	if err != nil || coding > compressed || block.Compressed() != (coding == compressed) {
 		d.fail()
 	}
 	return body{block}

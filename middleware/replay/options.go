@@ -81,7 +81,7 @@ func WithRequiredKey() Option {
 // or User-Agent, or if middleware.WithJoin could not share it. A disconnect cancels the handler
 // of such a request. If the handler is stopped, the next request runs it again.
 func WithUnkeyed(keep time.Duration) Option {
-	err := base.ErrorIf(keep < 0 || keep > 0 && keep < time.Millisecond, "WithUnkeyed: %v: must be 0, or a millisecond or more: is the unit missing?", keep)
+	err := base.ErrorIf(keep < 0 || (keep > 0 && keep < time.Millisecond), "WithUnkeyed: %v: must be 0, or a millisecond or more: is the unit missing?", keep)
 	return base.Option(err, func(c *config) { c.unkeyed = keep })
 }
 

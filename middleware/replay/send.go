@@ -144,7 +144,8 @@ func (s *sending) enter(pool *memlimit.Pool, data string, resp *response, size i
 func (s *sending) leave(shared *sharedResponse) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if shared.clients--; shared.clients == 0 {
+	shared.clients--
+	if shared.clients == 0 {
 		delete(s.byData, shared.data)
 		shared.memory.Set(0)
 	}

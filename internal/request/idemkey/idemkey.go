@@ -61,7 +61,7 @@ func unquote(text string) (string, error) {
 			return "", errors.New("the Idempotency-Key has invalid text after its closing quote")
 		case c == '\\':
 			i++
-			if i == len(text) || text[i] != '"' && text[i] != '\\' {
+			if i == len(text) || (text[i] != '"' && text[i] != '\\') {
 				return "", errors.New(`the Idempotency-Key has a backslash that is not before a quote or a backslash`)
 			}
 			key.WriteByte(text[i])

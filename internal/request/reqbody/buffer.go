@@ -82,8 +82,9 @@ func (b *Buffer) readBuffered(p []byte) (int, error) {
 		return 0, http.ErrBodyReadAfterClose
 	case b.offset < len(b.data):
 		n := copy(p, b.data[b.offset:])
+		b.offset += n
 		// A JSON decoder stops after the last byte, and never reads io.EOF.
-		if b.offset += n; b.offset == len(b.data) && len(b.data) > SmallBody {
+		if b.offset == len(b.data) && len(b.data) > SmallBody {
 			b.freeLocked()
 		}
 		return n, nil
@@ -102,7 +103,8 @@ func (b *Buffer) Close() error {
 func (b *Buffer) endReading() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.closed = true; len(b.data) > SmallBody {
+	b.closed = true
+	if len(b.data) > SmallBody {
 		b.freeLocked()
 	}
 }
@@ -141,7 +143,8 @@ type replacement struct {
 
 func (r *replacement) Read(p []byte) (int, error) {
 	n, err := r.content.Read(p)
-	if r.unread -= int64(n); r.unread == 0 {
+	r.unread -= int64(n)
+	if r.unread == 0 {
 		r.content = http.NoBody
 		r.original.endReading()
 	}
@@ -228,7 +231,7 @@ func Received(r *http.Request) bool {
 // InMemory reports whether body is absent or has been buffered to its end.
 func InMemory(body io.ReadCloser) bool {
 	b, ok := body.(*Buffer)
-	return ok && b.err != nil || absent(body)
+	return (ok && b.err != nil) || absent(body)
 }
 
 func absent(body io.ReadCloser) bool { return body == nil || body == http.NoBody }

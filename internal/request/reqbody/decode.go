@@ -39,7 +39,10 @@ func PeekJSON(r *http.Request) ([]byte, error) {
 	// json.Valid bounds the nesting depth, but accepts invalid UTF-8. Decoders
 	// replace such bytes, so different inputs would become one value.
 	b := bufferOf(r)
-	if b.validJSON = b.validJSON || utf8.Valid(text) && json.Valid(text); !b.validJSON {
+	if !b.validJSON {
+		b.validJSON = utf8.Valid(text) && json.Valid(text)
+	}
+	if !b.validJSON {
 		return nil, explainInvalidJSON(r.Header, text)
 	}
 	return text, nil

@@ -110,7 +110,7 @@ func unwrap(v reflect.Value) (inner reflect.Value) {
 	for i := range v.NumField() {
 		f := v.Field(i)
 		reads := isReader(f)
-		if f.Kind() == reflect.Slice || f.Kind() == reflect.Array || reads && inner.IsValid() {
+		if f.Kind() == reflect.Slice || f.Kind() == reflect.Array || (reads && inner.IsValid()) {
 			return reflect.Value{}
 		}
 		if reads {

@@ -186,7 +186,7 @@ func (t *Transcript) nextChange() <-chan struct{} {
 func (r *Reader) nextSpan() (blocks.Block, blocks.Span) {
 	t := r.t
 	last := t.gone + len(t.body.Blocks()) - 1
-	for r.block < t.gone || r.block < last && r.cursor.AtEnd(t.block(r.block)) {
+	for r.block < t.gone || (r.block < last && r.cursor.AtEnd(t.block(r.block))) {
 		r.block, r.plain = r.block+1, nil
 		r.cursor.Reset()
 	}
@@ -250,7 +250,8 @@ func (t *Transcript) await(offset int64) {
 func (t *Transcript) reached(from, to int64) {
 	p := &t.patience
 	if p.slow > 0 && from < p.target && to >= p.target {
-		if p.slow--; p.slow == 0 {
+		p.slow--
+		if p.slow == 0 {
 			t.ease()
 		}
 	}

@@ -146,7 +146,8 @@ func record[T []byte | string](r *Recorder, p T, send func(T) (int, error)) (int
 	if err := r.checkWrite(len(p)); err != nil || len(p) == 0 {
 		return 0, err
 	}
-	if r.dropped = r.abandoned(); r.dropped != nil {
+	r.dropped = r.abandoned()
+	if r.dropped != nil {
 		return 0, r.dropped
 	}
 	r.size += len(p)

@@ -35,7 +35,8 @@ type Copy struct {
 // Whole reports whether the response is certainly complete: it has no body, or the body has
 // the declared length.
 func (c *Copy) Whole(method string) bool {
-	return c.Begun && (Bodiless(method, c.Head.Status) || c.Length >= 0 && c.Length == c.Size)
+	hasDeclaredLength := c.Length >= 0 && c.Length == c.Size
+	return c.Begun && (Bodiless(method, c.Head.Status) || hasDeclaredLength)
 }
 
 // Short reports whether the body is shorter than declared.
@@ -238,7 +239,8 @@ func (s *sender) run() {
 	defer close(s.done)
 	defer s.reader.Close()
 	defer func() { s.panicked = recover() }()
-	if s.err = Send(s.ctx, s.w, s.reader); s.err != nil {
+	s.err = Send(s.ctx, s.w, s.reader)
+	if s.err != nil {
 		s.unsent(s.err)
 	}
 }
