@@ -222,7 +222,7 @@ func WithIgnoredHeaders(names ...string) Option {
 //
 // The guard calls f concurrently with the whole body, which f must not modify, and
 // treats an error like that of the key function. If f calls Fingerprint, the guard
-// may call f a second time to find records of the previous release.
+// may call f a second time to find records of the first release.
 // WithFingerprint has no effect without [WithJoin], [WithReplay] or [WithInterrupt].
 func WithFingerprint(f func(r *http.Request, body []byte) (string, error)) Option {
 	return base.Option(required("WithFingerprint: the function", f), func(c *config) { c.fingerprint = f })
@@ -232,8 +232,8 @@ func WithFingerprint(f func(r *http.Request, body []byte) (string, error)) Optio
 // its port, the URL, the body, the client certificate and the headers. It ignores
 // the parts that vary between attempts: request IDs, trace and timing headers,
 // analytics cookies, the client's port and the multipart boundary. Unknown headers
-// and cookies are compared, because they may identify the user. docs/reference/duplicates.md
-// has the details.
+// and cookies are compared, because they may identify the user. See
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/duplicates.md.
 //
 // Fingerprint cannot see a user that is only in the request's context. Put that
 // user in the key or in [WithCaller]. Inside a [WithFingerprint] function,

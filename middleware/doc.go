@@ -14,7 +14,7 @@
 //
 // For a chat, a payment or a webhook, start with package
 // [github.com/reqlock/reqlock/middleware/preset], which builds a complete Guard. The manual starts
-// at docs/reference/guard.md.
+// at https://github.com/reqlock/reqlock/blob/main/docs/reference/guard.md.
 //
 // # Options
 //
@@ -66,7 +66,8 @@
 //   - It SHOULD come before middleware that reads the body without restoring it.
 //   - Nested guards with different keys MUST have the same order on every route.
 //
-// docs/reference/routers.md gives the order of other middleware.
+// For the order of other middleware, see
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/routers.md.
 //
 // # Nested guards
 //

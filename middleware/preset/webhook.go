@@ -21,8 +21,9 @@ type WebhookConfig struct {
 
 	// EventID returns the ID that all deliveries of an event share, such as keyfuncs.JSON("id").
 	// It is required, and can read r.Body. The ID of an order or a message is not enough, because
-	// its later events would get a replay. docs/guides/payments.md lists the IDs of common senders.
-	// If several senders use the endpoint, add the sender with keyfuncs.Join.
+	// its later events would get a replay. If several senders use the endpoint, add the sender
+	// with keyfuncs.Join. For the IDs of common senders, see
+	// https://github.com/reqlock/reqlock/blob/main/docs/guides/payments.md.
 	EventID keyfuncs.Func
 
 	// Verify checks the signature of the raw body, usually with the sender's library. It is
