@@ -1,3 +1,4 @@
-// Package docstest compiles the Go code of the documentation and checks its links. It contains
-// only tests. Each file holds the code of the pages that it names.
+// Package docstest compiles the Go code of the documentation. It also checks the links, the names of
+// tests in commands, and the list of causes. It contains only tests. Most files hold the code of the
+// pages that they name.
 package docstest

@@ -1,6 +1,7 @@
 package docstest_test
 
 import (
+	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -19,6 +20,9 @@ var (
 	dropped = regexp.MustCompile(`[^\p{L}\p{N}_ -]`) // from a heading's anchor
 )
 
+// pages match the documentation.
+var pages = []string{"*.md", "docs/*.md", "docs/*/*.md", "examples/*/*.md", "browser/*.md"}
+
 // sources match the files that compile the Go code of the documentation.
 var sources = []string{"internal/checks/docstest/*_test.go", "examples/*/main.go", "internal/e2e/*/docs_test.go", "internal/e2e/guides/*/*.go"}
 
@@ -30,9 +34,7 @@ func TestDocs(t *testing.T) {
 		source := read(t, file)
 		compiled += "\n" + source + strings.ReplaceAll(source, "\n\t", "\n") // whole declarations and function bodies
 	}
-	pages := glob(t, "*.md", "docs/*.md", "docs/*/*.md", "examples/*/*.md", "browser/*.md")
-	require.NotEmpty(t, pages)
-	for _, page := range pages {
+	for _, page := range glob(t, pages...) {
 		text := read(t, page)
 		for _, block := range goCode.FindAllStringSubmatch(text, -1) {
 			assert.True(t, strings.Contains(compiled, "\n"+block[1]), "%s: no source file compiles this code:\n%s", page, block[1])
@@ -68,6 +70,7 @@ func glob(t *testing.T, patterns ...string) (files []string) {
 		require.NoError(t, err)
 		files = append(files, matches...)
 	}
+	require.NotEmpty(t, files)
 	return files
 }
 
@@ -76,4 +79,19 @@ func read(t *testing.T, path string) string {
 	text, err := os.ReadFile(path)
 	require.NoError(t, err)
 	return string(text)
+}
+
+// goFiles returns the Go files below root.
+func goFiles(t *testing.T, root string) (files []string) {
+	t.Helper()
+	require.NoError(t, filepath.WalkDir(root, func(path string, _ fs.DirEntry, err error) error {
+		switch name := filepath.Base(path); {
+		case name == "node_modules":
+			return filepath.SkipDir
+		case strings.HasSuffix(name, ".go"):
+			files = append(files, path)
+		}
+		return err
+	}))
+	return files
 }
