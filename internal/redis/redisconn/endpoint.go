@@ -82,7 +82,7 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 	o.ClientSideCache, o.ClientSideCacheConfig = nil, nil
 	// Each of these features would add a round trip to every new connection.
 	o.DisableIdentity = true
-	o.MaintNotificationsConfig = &maintnotifications.Config{Mode: maintnotifications.ModeDisabled}
+	o.MaintNotificationsConfig = noMaintenance()
 	boundDialer(&o, &e.Connections)
 	e.credentials.bound(&o)
 	for _, f := range adjust {
@@ -128,8 +128,14 @@ func NewClusterClient(app *redis.ClusterOptions, timeout time.Duration, onNode f
 	applyTimeout(timeout, &o.DialTimeout, &o.ReadTimeout, &o.WriteTimeout)
 	o.MinIdleConns = 0
 	o.ClusterStateReloadInterval = time.Hour
-	o.MaintNotificationsConfig = &maintnotifications.Config{Mode: maintnotifications.ModeDisabled}
+	o.MaintNotificationsConfig = noMaintenance()
 	return redis.NewClusterClient(&o)
+}
+
+// noMaintenance sets the type of the endpoint, because go-redis would detect it with a DNS lookup
+// that blocks the creation of a client.
+func noMaintenance() *maintnotifications.Config {
+	return &maintnotifications.Config{Mode: maintnotifications.ModeDisabled, EndpointType: maintnotifications.EndpointTypeNone}
 }
 
 // Chain returns a hook that runs the non-nil hooks in order, until one fails.
