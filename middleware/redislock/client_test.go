@@ -25,8 +25,10 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
 func TestClientHooksSeeEachCommandOnce(t *testing.T) {
@@ -319,4 +321,28 @@ func TestIdleLockerBacksOffAfterAWrongPassword(t *testing.T) {
 	dials.Store(0)
 	pause(time.Second)
 	require.Less(t, dials.Load(), int32(10))
+}
+
+func TestUnreadableHooksAreReported(t *testing.T) {
+	t.Parallel()
+	var clients []redis.UniversalClient
+	for _, server := range redistest.StartMasters(t, 3) {
+		clients = append(clients, dial(t, server.Addr()))
+	}
+	for _, construct := range []func(redislock.Option) (*redislock.Locker, error){
+		func(o redislock.Option) (*redislock.Locker, error) { return redislock.New(clients[0], o) },
+		func(o redislock.Option) (*redislock.Locker, error) { return redislock.NewQuorum(clients, o) },
+	} {
+		var events guardtest.Events
+		restore := sync.OnceFunc(redistest.HideHooks(clients[0].(*redis.Client)))
+		l, err := construct(redislock.WithObserver(func(ctx context.Context, e lock.Event) {
+			restore() // go-redis itself needs the hooks in the rest of the constructor
+			events.Observe(ctx, e)
+		}))
+		require.NoError(t, err)
+		require.NoError(t, l.Close())
+		warnings := guardtest.Of[lock.Degraded](&events)
+		require.Len(t, warnings, 1)
+		require.ErrorContains(t, warnings[0].Err, "redislock: the hooks of go-redis")
+	}
 }

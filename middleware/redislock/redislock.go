@@ -20,6 +20,7 @@ import (
 	"github.com/reqlock/reqlock/internal/stores/slotpool"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/mutex"
+	"github.com/reqlock/reqlock/middleware/redislock/internal/node"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/quotastore"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/recordstore"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/route"
@@ -105,6 +106,7 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 	if isCluster {
 		router = route.NewCluster(env, cluster)
 	} else {
+		checkHooks(env, single)
 		router = route.NewSingle(env, single)
 	}
 	store := &recordStore{Reclaimer: recordstore.New(router)}
@@ -141,6 +143,7 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 		return nil, err
 	}
 	env, cancel := c.newEnv()
+	checkHooks(env, masters[0]) // all clients have the same version of go-redis
 	quorum := route.NewQuorum(env, masters)
 	store := &recordStore{Reclaimer: recordstore.NewQuorum(quorum)}
 	l := &Locker{
@@ -155,6 +158,12 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 	stores.ProvideHolder(&l.storeProvider, l.locks.Holder)
 	quorum.Start()
 	return l, nil
+}
+
+func checkHooks(env *node.Env, client *redis.Client) {
+	if err := redisconn.CheckHooks(client); err != nil {
+		env.Observe(context.Background(), lock.Degraded{Err: fmt.Errorf("redislock: %w", err)})
+	}
 }
 
 func quorumMasters(clients []redis.UniversalClient) (masters []*redis.Client, _ error) {
