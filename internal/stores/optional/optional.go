@@ -26,9 +26,10 @@ type Failer interface {
 	Failed() bool
 }
 
-// A Bypasser is an adapter's handler for a request that the guard must not protect.
+// A Bypasser is an adapter's placeholder for a handler. The guard does not protect or run it, and
+// only lets it report a problem of the set-up.
 type Bypasser interface {
-	// Bypass runs the handler, and reports a problem if the request needed the guard.
+	// Bypass reports the problem.
 	Bypass(*degrade.Reporter)
 }
 
