@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -131,6 +132,7 @@ func TestOutageRejectsABurstWithinASecond(t *testing.T) {
 			wg.Go(func() {
 				_, err := l.Acquire(t.Context(), strconv.Itoa(i), waitFor(time.Minute))
 				assert.ErrorIs(t, err, lock.ErrUnavailable)
+				assert.NotErrorIs(t, err, lag.ErrOverloaded)
 			})
 		}
 		wg.Wait()

@@ -182,6 +182,30 @@ func TestLateGrantsAreFreedBeforeTheOutageEnds(t *testing.T) {
 	require.NoError(t, err)
 }
 
+// The circuit breaker stays closed here, so nothing else waits for the clean-up.
+func TestAbandonedTokenIsNotContention(t *testing.T) {
+	t.Parallel()
+	var failing atomic.Bool
+	client := dial(t, redistest.Start(t).Addr())
+	client.AddHook(roundTripHook(func(cmds []redis.Cmder) error {
+		if failing.Load() {
+			return errors.New("not sent")
+		}
+		if cmds[0].Args()[2] == 5 { // the number of keys of leave.lua
+			pause(200 * time.Millisecond)
+		}
+		return nil
+	}))
+	l := open(t, client)
+	for _, o := range []lock.Options{{TTL: longTTL}, {TTL: longTTL, Work: "same"}} {
+		lease := acquire(t, l, "key", o)
+		failing.Store(true)
+		require.ErrorIs(t, lease.Release(t.Context()), lock.ErrUnavailable)
+		failing.Store(false)
+		release(t, acquire(t, l, "key", o))
+	}
+}
+
 // The release of the previous local holder puts the waiter into the queue in Redis. When
 // the waiter is cancelled, it must remove that entry, although it has sent no command
 // itself.

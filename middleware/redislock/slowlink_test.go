@@ -180,3 +180,15 @@ func TestLeaseIsInvalidIfItsReplyArrivesAfterTheTTL(t *testing.T) {
 	requireAcquireFails(t, l, "acquired", lock.Options{TTL: ttl / 4})
 	requireUnlocked(t, b.Server, "acquired")
 }
+
+// Each reply takes longer than the timeout, and the next renewal is due before it arrives.
+func TestRenewalHasUntilItsLeaseEnds(t *testing.T) {
+	t.Parallel()
+	const ttl = 4 * time.Second
+	b := startBackend(t)
+	l := open(t, dial(t, b.proxy.Addr()), redislock.WithTimeout(250*time.Millisecond))
+	awaitAcquire(t, l, "warm", lock.Options{}, patience)
+	lease := acquire(t, l, "key", lock.Options{TTL: ttl})
+	b.proxy.Delay(ttl / 6)
+	requireAlive(t, lease, 2*ttl)
+}
