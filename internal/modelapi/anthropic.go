@@ -49,6 +49,7 @@ func anthropicSource(v value, children members) content {
 // An anthropicEvent is a stream event or a whole body.
 type anthropicEvent struct {
 	hasBlocks bool // the message has a list of content blocks
+	canBeLast bool // the block that starts can end the message
 	output    content
 	usage     usage
 
@@ -72,6 +73,8 @@ func (e *anthropicEvent) collect(v value, h *hints) {
 	case ".content":
 		e.hasBlocks = v.isArray()
 		e.output = v.content
+	case ".content_block.type":
+		e.canBeLast = v.is("text") || v.is("tool_use")
 	case ".content_block.text", ".content_block.name", ".delta":
 		e.output.add(v.content)
 	case ".usage.iterations.#.type":
@@ -130,6 +133,11 @@ func (e *anthropicEvent) apply(env *envelope, p *progress) bool {
 	case string(eventType) == "message_start" && isMessage:
 		p.beginResponse()
 	case string(eventType) == "message_delta" && isMessage:
+		p.paused, p.usageEnded = true, true
+	case string(eventType) == "content_block_start":
+		p.beginPart(e.canBeLast)
+	case string(eventType) == "content_block_stop":
+		p.endPart()
 	case bytes.HasPrefix(eventType, []byte("content_block_")):
 	case string(eventType) == "message_stop":
 		p.done = true
@@ -138,6 +146,9 @@ func (e *anthropicEvent) apply(env *envelope, p *progress) bool {
 		return false
 	}
 	p.addOutput(e.output)
+	if e.usage.isZero() && e.iterations.isZero() {
+		return true
+	}
 	if !e.listsMessage {
 		e.addIteration(&e.usage)
 	}
@@ -145,6 +156,10 @@ func (e *anthropicEvent) apply(env *envelope, p *progress) bool {
 		p.named = e.named
 	}
 	e.iterations.cacheIsExtra, e.iterations.details[Searches] = true, e.usage.details[Searches]
-	p.report(&e.iterations)
+	if string(env.eventType) == "message_start" {
+		p.reportSoFar(&e.iterations)
+	} else {
+		p.report(&e.iterations)
+	}
 	return true
 }

@@ -16,6 +16,7 @@ type envelope struct {
 	errorText   bool
 	errorParts  int64 // members that an error of a model API can have
 	hasCount    bool  // a member has the result of a counting route
+	hasResource bool  // the member "name" is the name of a resource in Google's APIs
 	hasCode     bool
 	namedError  bool  // the name of the server-sent event is "error"
 	text        int64 // bytes in the members that are known to hold text
@@ -36,6 +37,8 @@ func (e *envelope) collect(v value) {
 		e.errorParts++
 	case ".input_tokens", ".inputTokens", ".totalTokens", ".tokens", ".tokensInfo":
 		e.hasCount = true
+	case ".name":
+		e.hasResource = bytes.IndexByte(v.Text, '/') > 0
 	case ".code":
 		e.hasCode = true
 	}
@@ -67,12 +70,14 @@ func (e *envelope) unknownOutput() content {
 // A decoder offers events to every API's reader until one reader recognises its API.
 type decoder struct {
 	progress
-	meter      meter
-	envelope   envelope
-	readers    []eventReader // one for each element of apis, or only the reader of the recognised API
-	events     int64
-	isCount    bool
-	isDocument bool // the Content-Type declares neither events nor JSON lines
+	meter           meter
+	envelope        envelope
+	readers         []eventReader // one for each element of apis, or only the reader of the recognised API
+	events          int64
+	isCount         bool
+	isOperation     bool
+	startsWithError bool
+	isDocument      bool // the Content-Type declares neither events nor JSON lines
 
 	// These fields matter only while the API is unknown.
 	unknown     generated
@@ -120,14 +125,19 @@ func (d *decoder) Visit(scanned *jsonscan.Value) {
 
 // applyEvent interprets the values that were collected since the previous event.
 func (d *decoder) applyEvent(streamed bool) {
-	d.envelope.streamed = streamed
+	d.envelope.streamed, d.endsInUsage = streamed, false
 	if d.api != nil {
 		d.readers[0].apply(&d.envelope, &d.progress)
 	} else if !d.recognise() {
 		d.applyUnknown()
 	}
 	d.failed = d.failed || streamed && d.isError() || !streamed && d.isErrorBody()
+	if d.events == 0 {
+		e := &d.envelope
+		d.startsWithError = d.failed || e.namedError || (e.errorText && e.errorParts == e.members)
+	}
 	d.isCount = d.events == 0 && d.envelope.hasCount
+	d.isOperation = d.events == 0 && d.envelope.hasResource
 	d.events++
 	d.resetEvent()
 }
@@ -147,7 +157,7 @@ func (d *decoder) applyUnknown() {
 	d.onlyStart = d.events == 0 && string(e.eventType) == "start"
 	d.endsInError = e.namedError
 	if !d.endsInError && !d.isError() && !d.endsInUsage && !d.embedding {
-		d.unknown.addOutput(e.unknownOutput())
+		d.unknown.add(e.unknownOutput())
 	}
 }
 
@@ -174,7 +184,7 @@ func (d *decoder) isError() bool {
 // application's result that has other members, such as a JSON-RPC response, is not such an error.
 func (d *decoder) isErrorBody() bool {
 	e := &d.envelope
-	return e.errorObject && d.events == 0 && (e.errorParts == e.members || d.api != nil && d.pieces == 0)
+	return e.errorObject && d.events == 0 && (e.errorParts == e.members || d.api != nil && !d.hasOutput())
 }
 
 func (d *decoder) resetEvent() {
@@ -188,11 +198,15 @@ func (d *decoder) resetEvent() {
 func (d *decoder) streamResult(truncated bool) Result {
 	if d.api == nil {
 		d.failed = d.failed || d.endsInError
-		return d.result(!d.failed && !truncated, d.done || d.usage.isWhole())
+		r := d.result(!d.failed && !truncated, d.done || d.usage.isWhole())
+		r.endless = !d.done
+		return r
 	}
 	// Some providers send no finish_reason.
 	finished := (d.done || d.canEnd) && d.allFinished() || d.done && d.endsInUsage
-	return d.result(!d.failed && !truncated && finished, d.done || finished)
+	r := d.result(!d.failed && !truncated && finished, d.done || finished || d.usageEnded)
+	r.Ending = !d.failed && (finished || d.paused)
+	return r
 }
 
 func (d *decoder) result(complete, final bool) Result {
@@ -204,7 +218,9 @@ func (d *decoder) result(complete, final bool) Result {
 	}
 	r.Answered = r.Done && !d.failed || complete && !d.awaitsTool && !endsWithDone
 	if d.api == nil && !r.HasOutput() {
-		r.tally.generated = d.unknown
+		r.tally.answer = d.unknown
+		r.tally.outdated = r.HasOutput() && !d.usage.coversOutput(&d.usage)
 	}
+	r.Rejected = d.startsWithError && !r.HasOutput() && !r.HasUsage()
 	return r
 }

@@ -1,10 +1,18 @@
 package modelapi
 
-import "fmt"
+import (
+	"fmt"
 
-// Gemini is Google's generateContent and streamGenerateContent.
+	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+)
+
+// Gemini is Google's generateContent, streamGenerateContent and embedContent.
 var Gemini = &API{
-	newReader:   func() eventReader { return new(geminiEvent) },
+	newReader: func() eventReader { return new(geminiEvent) },
+	routes: []string{
+		":generateContent", ":streamGenerateContent", ":embedContent", ":batchEmbedContents",
+		":predict", ":predictLongRunning", ":rawPredict", ":streamRawPredict",
+	},
 	readRequest: (*requestReader).collectGemini,
 	errorEvent:  geminiError,
 }
@@ -22,6 +30,14 @@ func (q *requestReader) collectGemini(v value) {
 	case ".contents.#.parts", ".contents.parts":
 		q.generates = true
 		q.prompt.add(v.content)
+	case ".content.parts", ".requests.#.content.parts":
+		q.hasInput = true
+		q.prompt.add(v.content)
+	case ".instances.#.content":
+		q.hasInput, q.embeds = true, true
+		q.prompt.add(v.content)
+	case ".cachedContent", ".cached_content":
+		q.readStoredInput(v)
 	case ".systemInstruction", ".system_instruction":
 		q.prompt.add(v.content)
 	case ".generationConfig.maxOutputTokens", ".generationConfig.max_output_tokens",
@@ -35,14 +51,14 @@ func (q *requestReader) collectGemini(v value) {
 
 // A geminiEvent is a chunk or a whole body. Both have the same shape.
 type geminiEvent struct {
-	recognised bool
-	blocked    bool // the prompt was rejected, so no candidate will follow
-	candidates choices
-	usage      usage
-
-	// The current element of a list of tokens by modality.
-	isAudio, isImage bool
-	tokens           counter
+	recognised       bool
+	blocked          bool // the prompt was rejected, so no candidate will follow
+	embedding        bool
+	candidates       choices
+	isThought        bool    // the current part is a thought
+	answer, thoughts content // answer covers only the current candidate
+	usage            usage
+	modalities       detailList
 }
 
 func (e *geminiEvent) reset() { *e = geminiEvent{candidates: e.candidates.emptied()} }
@@ -64,7 +80,24 @@ func (e *geminiEvent) collect(v value, h *hints) {
 		number, _ := v.count() // clients can ask for enums as numbers
 		e.candidates.current.finished = number > 0 || v.hasText() && !v.is("FINISH_REASON_UNSPECIFIED")
 	case ".candidates.#":
+		v.content, e.answer = e.answer, content{}
 		e.candidates.endChoice(v)
+	case ".candidates.#.content.parts.#.thought":
+		e.isThought = v.Kind == jsonscan.True
+	case ".candidates.#.content.parts.#":
+		if e.isThought {
+			e.thoughts.add(v.content)
+		} else {
+			e.answer.add(v.content)
+		}
+		e.isThought = false
+	case ".embedding.values", ".embeddings.#.values", ".predictions.#.embeddings.values":
+		e.embedding = true
+	case ".predictions.#.embeddings.statistics.token_count":
+		var tokens counter
+		tokens.read(v)
+		e.usage.input.add(tokens)
+		e.embedding = true
 	case ".promptFeedback.blockReason":
 		number, _ := v.count()
 		e.recognised, e.blocked = true, number > 0 || v.hasText()
@@ -80,36 +113,29 @@ func (e *geminiEvent) collect(v value, h *hints) {
 		e.usage.reasoning.read(v)
 	case ".usageMetadata.totalTokenCount":
 		e.usage.total.read(v)
-	case ".usageMetadata.promptTokensDetails.#.modality", ".usageMetadata.candidatesTokensDetails.#.modality":
-		e.isAudio, e.isImage = v.is("AUDIO"), v.is("IMAGE")
+	case ".usageMetadata.promptTokensDetails.#.modality":
+		e.modalities.selectIf(v.is("AUDIO"), AudioInput)
+	case ".usageMetadata.candidatesTokensDetails.#.modality":
+		e.modalities.selectIf(v.is("AUDIO"), AudioOutput)
+		e.modalities.selectIf(v.is("IMAGE"), ImageOutput)
 	case ".usageMetadata.promptTokensDetails.#.tokenCount", ".usageMetadata.candidatesTokensDetails.#.tokenCount":
-		e.tokens.read(v)
-	case ".usageMetadata.promptTokensDetails.#":
-		e.endModality(AudioInput, e.isAudio)
-	case ".usageMetadata.candidatesTokensDetails.#":
-		if e.isImage {
-			e.endModality(ImageOutput, true)
-		} else {
-			e.endModality(AudioOutput, e.isAudio)
-		}
+		e.modalities.count.read(v)
+	case ".usageMetadata.promptTokensDetails.#", ".usageMetadata.candidatesTokensDetails.#":
+		e.modalities.end(&e.usage)
 	case ".candidates.#.groundingMetadata.webSearchQueries.#":
 		e.usage.details[Searches].add(counter{1, true})
 	}
 }
 
-// endModality adds the tokens of the current element to d, if the element matches.
-func (e *geminiEvent) endModality(d Detail, matches bool) {
-	if matches {
-		e.usage.details[d].add(e.tokens)
-	}
-	e.isAudio, e.isImage, e.tokens = false, false, counter{}
-}
-
 func (e *geminiEvent) apply(_ *envelope, p *progress) bool {
-	p.report(&e.usage)
 	if e.recognised {
 		p.addChoices(&e.candidates)
+		p.addThoughts(e.thoughts)
 		p.canEnd = e.blocked || len(p.finished) > 0 // the stream has no end marker
 	}
+	if e.embedding {
+		p.known, p.embedding = true, true
+	}
+	p.report(&e.usage)
 	return e.recognised
 }

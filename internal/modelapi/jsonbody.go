@@ -16,6 +16,12 @@ type jsonBody struct {
 	foreign bool // the body belongs to no model API
 }
 
+func newJSONBody(isDocument bool) *jsonBody {
+	b := &jsonBody{decoder: newDecoder(nil)}
+	b.decoder.isDocument = isDocument
+	return b
+}
+
 func (b *jsonBody) Write(p []byte) (int, error) {
 	if !b.foreign {
 		b.scanner.Scan(p, b)
@@ -51,9 +57,9 @@ func (b *jsonBody) end() Result {
 	err := b.scanner.End()
 	switch {
 	case b.foreign, b.isArray && d.api == nil:
-		return Result{Complete: true}
+		return Result{Complete: true, Rejected: d.startsWithError}
 	case !d.known && d.isDocument:
-		return Result{Complete: true, Failed: d.failed, IsCount: d.isCount}
+		return Result{Complete: true, Failed: d.failed, Rejected: d.startsWithError, IsCount: d.isCount, IsOperation: d.isOperation}
 	case !d.known:
 		return d.result(true, false)
 	case b.isArray, d.api == Ollama:

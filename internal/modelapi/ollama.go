@@ -66,6 +66,7 @@ func (e *ollamaEvent) apply(env *envelope, p *progress) bool {
 	p.beginResponse()
 	p.addOutput(e.output)
 	p.report(&e.usage)
-	p.done = e.done || !e.hasDone // Embeddings have no member "done".
+	p.embedding = !e.hasDone // Embeddings have no member "done".
+	p.done = e.done || p.embedding
 	return true
 }

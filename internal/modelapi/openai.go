@@ -60,12 +60,15 @@ func (q *requestReader) collectChat(v value) {
 
 func (q *requestReader) isEmbedding(r *http.Request) bool {
 	return !q.generates && !q.stream &&
-		(q.chat.batchInput || strings.Contains(strings.ToLower(q.model.name), "embed") || pathEndsWith(r, "/embeddings"))
+		(q.chat.batchInput || q.embeds || strings.Contains(strings.ToLower(q.model.name), "embed") || HasNoOutput(r))
 }
 
 // acceptsStreamOptions reports whether the request is for Chat Completions or Completions.
 // A "prompt" alone does not show that, because image and video APIs have one too.
 func (q *requestReader) acceptsStreamOptions(r *http.Request) bool {
+	if r != nil && r.URL != nil && r.URL.Hostname() == "openrouter.ai" {
+		return false // OpenRouter always sends the usage, so its chunk must not be hidden.
+	}
 	if pathEndsWith(r, "/completions") || q.chat.options.present {
 		return q.chat.hasMessages || q.chat.hasPrompt
 	}
@@ -123,15 +126,16 @@ func (e *chatEvent) apply(env *envelope, p *progress) bool {
 	if e.recognised && !env.streamed {
 		p.id = string(e.id)
 	}
-	e.usage.placeCache()
-	p.report(&e.usage)
-	p.endsInUsage = e.usage.totalTokens() > 0
-	p.known, p.embedding = p.known || e.embedding, e.embedding
-	p.usageOnly = e.noChoices && e.hasUsage
 	if e.recognised {
 		p.addChoices(&e.choices)
 		p.failed = p.failed || e.failed
 	}
+	if e.embedding {
+		p.known, p.embedding = true, true
+	}
+	e.usage.placeCache()
+	p.report(&e.usage)
+	p.usageOnly = e.noChoices && e.hasUsage
 	// Some providers omit [DONE], so a chunk can be the last event. Another event cannot.
 	p.needsDone, p.done = p.needsDone || p.done, false
 	p.canEnd = !p.needsDone && len(p.finished) > 0 && (e.recognised || e.hasUsage)

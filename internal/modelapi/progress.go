@@ -14,14 +14,41 @@ type progress struct {
 	canEnd      bool           // the stream needs no end marker if every choice has finished
 	finished    map[int64]bool // by the index of the choice
 	usageOnly   bool           // the last event was the chunk that include_usage adds
-	endsInUsage bool           // the last chunk reported tokens
-	embedding   bool           // the last event had embeddings
+	endsInUsage bool           // the last event reported tokens
+	usageEnded bool // the event with the final usage has arrived, although the end marker has not
+	inLastPart  bool           // the current part of the output can be the last one
+	paused      bool           // such a part has ended, and no other has started
 }
 
+// addOutput adds a piece of the answer. Call it before report for the same event.
+func (p *progress) addOutput(c content) {
+	if c != (content{}) {
+		p.answer.add(c)
+		p.outdated, p.paused = true, false
+	}
+}
+
+func (p *progress) addThoughts(c content) { p.thoughts.add(c) }
+
+// beginPart handles the start of a block or a step. canBeLast is false for a thought, for example.
+func (p *progress) beginPart(canBeLast bool) { p.inLastPart, p.paused = canBeLast, false }
+
+func (p *progress) endPart() { p.paused = p.inLastPart }
+
+// report adds the usage of an event.
 func (p *progress) report(u *usage) {
 	if !u.isZero() {
-		p.known = true
+		p.known, p.outdated = true, p.outdated && !u.coversOutput(&p.usage)
+		p.endsInUsage = p.endsInUsage || u.totalTokens() > 0
 		p.usage.update(u)
+	}
+}
+
+// reportSoFar is like report for an event that never has the final usage.
+func (p *progress) reportSoFar(u *usage) {
+	if !u.isZero() {
+		p.report(u)
+		p.outdated = true
 	}
 }
 
@@ -29,19 +56,30 @@ func (p *progress) report(u *usage) {
 // in one stream, and each of them reports its own usage.
 func (p *progress) beginResponse() {
 	if p.done {
-		p.tally, p.done = tally{earlier: p.sum(0, true), earlierNamed: p.allNamed()}, false
+		p.tally = tally{earlier: p.sum(0, true), earlierNamed: p.allNamed(), earlierMissing: p.earlierMissing.or(p.missing(true))}
+		p.done, p.paused, p.usageEnded = false, false, false
 	}
 }
 
+// addChoices is like addOutput for an API that has no start event.
 func (p *progress) addChoices(c *choices) {
 	if p.finished == nil {
 		p.finished = make(map[int64]bool)
 	}
 	for _, choice := range c.ended {
-		p.addOutput(choice.output)
-		if choice.index < maxChoices && !p.finished[choice.index] {
-			p.finished[choice.index] = choice.finished
+		finished, seen := p.finished[choice.index]
+		switch {
+		case choice.index >= maxChoices:
+		case finished && !p.outdated && choice.output != (content{}):
+			// Another call has started, and its usage will replace the current one.
+			p.earlierMissing.Input, p.earlierMissing.Output = true, true
+		case choice.finished && !finished:
+			p.finished[choice.index] = true
+			p.outdated = p.answer.pieces > 0 // A running total can lack the hidden thoughts.
+		case !seen:
+			p.finished[choice.index] = false
 		}
+		p.addOutput(choice.output)
 	}
 }
 

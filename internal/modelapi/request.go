@@ -17,6 +17,9 @@ type Request struct {
 	Completion int64 // that limit, for all answers together
 	HasPrompt  bool  // the body has a prompt, even if the body is truncated
 
+	StoredInput bool // the request refers to a history or a prompt that the provider stores
+	Background  bool // the model will continue without the client
+
 	model modelName
 	body  []byte
 	edits []edit // changes to body that make the response report usage
@@ -46,12 +49,14 @@ func ScanRequest(r *http.Request, body io.Reader) (Request, bool) {
 	}
 	answers := saturatingProduct(q.answers, max(q.chat.prompts, 1))
 	request := Request{
-		Prompt:     max(q.prompt.estimate(), 1),
-		Answers:    answers,
-		Limited:    q.limited || q.isEmbedding(r),
-		Completion: saturatingProduct(q.maxOutput, answers),
-		model:      q.model,
-		HasPrompt:  true,
+		Prompt:      max(q.prompt.estimate(), 1),
+		Answers:     answers,
+		Limited:     q.limited || q.isEmbedding(r),
+		Completion:  saturatingProduct(q.maxOutput, answers),
+		model:       q.model,
+		HasPrompt:   true,
+		StoredInput: q.storedInput,
+		Background:  q.background,
 	}
 	if encoded := r != nil && r.Header.Get("Content-Encoding") != ""; q.stream && !encoded && q.acceptsStreamOptions(r) {
 		request.edits = q.chat.options.edits
@@ -65,15 +70,18 @@ type requestReader struct {
 	meter     meter
 	documents int // top-level JSON values
 
-	model     modelName
-	stream    bool
-	prompt    content
-	answers   int64 // answers to each prompt
-	maxOutput int64 // tokens of each answer
-	limited   bool  // maxOutput was given
+	model       modelName
+	stream      bool
+	background  bool
+	storedInput bool
+	prompt      content
+	answers     int64 // answers to each prompt
+	maxOutput   int64 // tokens of each answer
+	limited     bool  // maxOutput was given
 
 	generates     bool // a member shows that the request asks for an answer
 	hasInput      bool // "input" is present, as in Responses and embeddings
+	embeds        bool // a member exists only in a request for embeddings
 	anthropicOnly bool // a member exists in Anthropic Messages but not in Chat Completions
 	chat          chatRequest
 }
@@ -91,6 +99,8 @@ func (q *requestReader) Visit(scanned *jsonscan.Value) {
 		q.documents++
 	case ".stream":
 		q.stream = v.Kind == jsonscan.True
+	case ".background":
+		q.background = v.Kind == jsonscan.True
 	case ".tools", ".functions":
 		q.prompt.add(v.asJSON())
 	}
@@ -106,6 +116,11 @@ func (q *requestReader) readMaxOutput(v value) {
 	if n, ok := v.count(); ok {
 		q.maxOutput, q.limited = max(q.maxOutput, n), true
 	}
+}
+
+// readStoredInput reads a member that refers to input by its ID.
+func (q *requestReader) readStoredInput(v value) {
+	q.storedInput = q.storedInput || v.hasText() || v.isObject()
 }
 
 func (q *requestReader) readAnswers(v value) {

@@ -37,6 +37,13 @@ func (q *requestReader) collectResponses(v value) {
 		q.prompt.add(v.content)
 	case ".prompt": // an object refers to a stored prompt
 		q.generates = q.generates || v.isObject()
+	case ".previous_response_id":
+		q.hasInput = q.hasInput || v.hasText()
+		q.readStoredInput(v)
+	case ".conversation", ".prompt.id":
+		q.readStoredInput(v)
+	case ".input.#.type":
+		q.storedInput = q.storedInput || v.is("item_reference")
 	case ".max_output_tokens":
 		q.readMaxOutput(v)
 	}
@@ -106,7 +113,11 @@ func (e *responsesEvent) apply(env *envelope, p *progress) bool {
 		p.done, p.failed = true, p.failed || e.failed
 	case "failed":
 		p.done, p.failed = true, true
-	case "queued", "in_progress", "output_item.added", "output_item.done":
+	case "queued", "in_progress", "output_item.done":
+	case "output_item.added":
+		p.paused = false
+	case "output_text.done", "refusal.done", "function_call_arguments.done":
+		recognised, p.paused = e.numbered, true
 	case "audio.delta", "output_audio.delta": // the delta is not text
 	case "output_text.delta", "function_call_arguments.delta", "reasoning_summary_text.delta":
 		p.addOutput(e.output)

@@ -21,6 +21,11 @@ type Result struct {
 	Complete bool
 	// Failed reports an error event in a stream, or a body that is an error or has the status "failed".
 	Failed bool
+	// Rejected reports that the response starts with an error, and has neither output nor usage.
+	Rejected bool
+	// Ending reports that a stream has sent a whole answer, so that probably only the usage and the
+	// end marker follow.
+	Ending bool
 	// Pending reports that the model continues to work in the background.
 	Pending bool
 	// Done reports that a stream has ended with a marker after which clients stop reading.
@@ -29,19 +34,32 @@ type Result struct {
 	Answered bool
 	// IsCount reports that the body has a token count, as the response of a counting route does.
 	IsCount bool
+	// IsOperation reports that the body can be the state of a long-running operation.
+	IsOperation bool
 	// Model is the model that the response names, or "".
 	Model string
 
-	api   *API
-	id    string // ID under which the provider stores the response
-	final bool   // no later usage is missing
-	tally tally
+	api     *API
+	id      string // ID under which the provider stores the response
+	final   bool   // no later usage is missing
+	endless bool   // the stream has no end marker, so its usage can be a running total
+	tally   tally
 }
 
 // Usage returns the tokens that the response used. If the response did not report its final
 // usage, Usage estimates the missing part. prompt is the estimate for the input. The value is
 // meaningful only if the response is Known or [Result.HasOutput].
 func (r Result) Usage(prompt int64) Usage { return r.tally.sum(prompt, r.final).Usage }
+
+// Missing returns the parts of [Result.Usage] that are estimates. interrupted reports that the
+// response was not read to its end.
+func (r Result) Missing(interrupted bool) Missing {
+	final := r.final && !r.Pending && !(interrupted && r.endless)
+	return r.tally.missing(final).or(r.tally.earlierMissing)
+}
+
+// IsEmbedding reports whether the response has embeddings.
+func (r Result) IsEmbedding() bool { return r.tally.embedding }
 
 // Shares divides [Result.Usage] by model. The first share belongs to the model named requested.
 func (r Result) Shares(prompt int64, requested string) []Share {
@@ -57,7 +75,8 @@ func (r Result) Shares(prompt int64, requested string) []Share {
 
 // WithLikelyOutput returns r with the correction of [Likely] for output that has no reported usage.
 func (r Result) WithLikelyOutput() Result {
-	r.tally.output.bytes = Likely(r.tally.output.bytes)
+	r.tally.answer.content.bytes = Likely(r.tally.answer.content.bytes)
+	r.tally.thoughts.content.bytes = Likely(r.tally.thoughts.content.bytes)
 	return r
 }
 
@@ -67,7 +86,7 @@ func (r Result) HasUsage() bool {
 }
 
 // HasOutput reports whether any output was counted. Every event of an unknown stream counts.
-func (r Result) HasOutput() bool { return r.tally.pieces > 0 }
+func (r Result) HasOutput() bool { return r.tally.hasOutput() }
 
 // Stored reports whether req has only fetched or cancelled the response of an earlier call. The
 // usage then belongs to that call.
@@ -98,9 +117,7 @@ func newBodyReader(f Format) bodyReader {
 	case f.Framing == Events:
 		return &Stream{decoder: newDecoder(f.API)}
 	default:
-		body := &jsonBody{decoder: newDecoder(nil)}
-		body.decoder.isDocument = f.Framing != JSONLines
-		return body
+		return newJSONBody(f.Framing != JSONLines)
 	}
 }
 

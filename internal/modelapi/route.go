@@ -7,6 +7,7 @@ import (
 	"mime/multipart"
 	"net/http"
 	"path"
+	"regexp"
 	"slices"
 	"strings"
 	"unicode"
@@ -45,8 +46,25 @@ func IsModelAPI(r *http.Request) bool {
 	return pathEndsWith(r, "/completions", "/v1/responses", "/embeddings", ":generateContent") || r.Header["Anthropic-Version"] != nil
 }
 
-// IsFree reports whether r is for a route that providers do not bill, although it has a prompt.
-func IsFree(r *http.Request) bool { return CountsTokens(r) || pathEndsWith(r, "/moderations") }
+// HasNoOutput reports whether r is for a route whose model generates no tokens.
+func HasNoOutput(r *http.Request) bool {
+	return pathEndsWith(r, "/embeddings", "/embed", "/rerank", ":embedContent", ":batchEmbedContents") ||
+		(pathEndsWith(r, "/invoke") && strings.Contains(BedrockModel(r), "embed"))
+}
+
+// PollsOperation reports whether r asks Vertex AI for the state of a long-running operation.
+func PollsOperation(r *http.Request) bool { return pathEndsWith(r, ":fetchPredictOperation") }
+
+// StartsBatch reports whether r creates a batch of calls, which the provider runs later.
+func StartsBatch(r *http.Request) bool {
+	return r.Method == http.MethodPost && pathEndsWith(r, "/v1/batches", "/messages/batches", "/batchPredictionJobs",
+		":batchGenerateContent", ":asyncBatchEmbedContent")
+}
+
+// IsFree reports whether providers do not bill r itself, although r can have a prompt or a model.
+func IsFree(r *http.Request) bool {
+	return CountsTokens(r) || PollsOperation(r) || StartsBatch(r) || pathEndsWith(r, "/moderations", ":cancel", ":wait")
+}
 
 // IsCall reports whether r, whose body q describes, runs a model. A prompt alone does not show
 // that, because other APIs have members such as "messages" and "input" too.
@@ -97,9 +115,21 @@ func (q Request) Model(r *http.Request) (name string, ok bool) {
 	if name = modelInPath(r); name == "" {
 		return q.model.name, !q.model.ambiguous
 	}
-	agree := q.model.name == "" || strings.TrimPrefix(q.model.name, "models/") == name
+	agree := q.model.name == "" || ShortModel(q.model.name) == name
 	return name, agree && !q.model.ambiguous && len(name) <= jsonscan.MaxText
 }
+
+// ShortModel returns the model in one of Google's resource names, such as "models/gemini-2.5-pro"
+// or "projects/p/locations/l/publishers/google/models/gemini-2.5-pro". Any other name stays as it is.
+func ShortModel(name string) string {
+	parent, short := path.Split(name)
+	if parent == "models/" || googlePublisher.MatchString(parent) {
+		return short
+	}
+	return name
+}
+
+var googlePublisher = regexp.MustCompile(`^(projects/[^/]+/locations/[^/]+/)?publishers/[^/]+/models/$`)
 
 // BedrockModel returns the model of a call such as POST /model/{model}/invoke, or "".
 func BedrockModel(r *http.Request) string {

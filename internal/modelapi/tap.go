@@ -42,6 +42,7 @@ type Tap struct {
 	reader  bodyReader // nil if the body is not read, or not read any more
 	stream  *Stream    // the reader, if the body has events
 	relay   *Relay     // the reader, if it also writes the response
+	bare    *jsonBody  // reader of JSON that is declared as events, or nil
 	scratch []byte     // buffer of WriteString
 
 	ended  bool
@@ -118,6 +119,9 @@ func (t *Tap) End() Result {
 	}
 	t.result = endBody(t.reader, t.status, t.Header(), t.hasBody)
 	t.result.Complete = t.result.Complete && !(t.fromModel && t.result.Failed)
+	if t.bare != nil && !t.result.HasAnswer {
+		t.result.Rejected = t.bare.end().Rejected
+	}
 	t.release()
 	return t.result
 }
@@ -132,6 +136,9 @@ func (t *Tap) WriteHeader(status int) {
 func (t *Tap) Write(p []byte) (int, error) {
 	if t.commit(http.StatusOK); !t.hasBody && len(p) > 0 {
 		t.startBody(p)
+	}
+	if t.bare != nil {
+		_, _ = t.bare.Write(p)
 	}
 	if t.relay != nil {
 		return t.relay.Write(p)
@@ -188,6 +195,9 @@ func (t *Tap) commit(status int) {
 
 func (t *Tap) startBody(start []byte) {
 	t.hasBody, t.format = true, t.format.sniff(t.Header(), start)
+	if t.mode >= ReadAll && t.format.Framing == Events && start[0] == '{' {
+		t.bare = newJSONBody(true) // Some servers send an error in place of the events.
+	}
 	if t.chooseReader(); t.relay != nil && !t.out.Written() {
 		t.Passthrough.WriteHeader(t.status) // The relay can hold the first bytes back.
 	}

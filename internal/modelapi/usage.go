@@ -123,16 +123,44 @@ type usage struct {
 // inputTokens includes the cached tokens.
 func (u *usage) inputTokens() int64 {
 	if u.cacheIsExtra {
-		return u.input.n + u.toolInput.n + u.cacheRead.n + u.cacheWrite.n
+		return u.input.n + u.toolInput.n + u.cachedTokens()
 	}
 	return u.input.n + u.toolInput.n
 }
 
+func (u *usage) cachedTokens() int64 { return u.cacheRead.n + u.cacheWrite.n }
 func (u *usage) outputTokens() int64 { return u.output.n + u.reasoning.n }
 func (u *usage) totalTokens() int64  { return cmp.Or(u.total.n, u.inputTokens()+u.outputTokens()) }
 
 // isWhole reports whether the total covers both input and output.
 func (u *usage) isWhole() bool { return u.total.reported || u.input.reported && u.output.reported }
+
+// coversOutput reports whether u has a count for the output, or a total that shows one. earlier
+// is the usage from the previous events.
+func (u *usage) coversOutput(earlier *usage) bool {
+	return u.output.n > 0 || u.total.n > max(u.inputTokens(), earlier.inputTokens())+u.outputTokens()
+}
+
+// A detailList reads a list whose elements each have a kind and a count, in any order.
+type detailList struct {
+	selected bool // the current element is one of the details
+	detail   Detail
+	count    counter
+}
+
+func (l *detailList) selectIf(matches bool, d Detail) {
+	if matches {
+		l.selected, l.detail = true, d
+	}
+}
+
+// end adds the current element to u.
+func (l *detailList) end(u *usage) {
+	if l.selected {
+		u.details[l.detail].add(l.count)
+	}
+	*l = detailList{}
+}
 
 // readOpenAI reads a member of the usage object of Chat Completions or Responses.
 func (u *usage) readOpenAI(name []byte, v value) {
@@ -163,19 +191,28 @@ func (u *usage) readOpenAI(name []byte, v value) {
 
 // placeCache decides whether the input from readOpenAI excludes the cached tokens.
 func (u *usage) placeCache() {
-	cached := u.cacheRead.n + u.cacheWrite.n
+	cached := u.cachedTokens()
 	separate := u.input.n + cached + u.output.n
+	var isExtra bool
 	switch {
 	case cached == 0:
 	case cached > u.input.n:
-		u.cacheIsExtra = u.anthropicCache || u.total.n >= separate
+		isExtra = u.anthropicCache || u.total.n >= separate
 	case u.total.n > 0:
-		u.cacheIsExtra = u.anthropicCache && u.total.n >= separate
+		isExtra = u.anthropicCache && u.total.n >= separate
 	default:
-		u.cacheIsExtra = u.anthropicCache && u.anthropicInput
+		isExtra = u.anthropicCache && u.anthropicInput
 	}
-	if u.cacheIsExtra && u.total.n > 0 {
-		u.total.n = max(u.total.n, separate)
+	if isExtra {
+		u.addCacheToInput()
+	}
+}
+
+// addCacheToInput counts the cached tokens in addition to the reported input.
+func (u *usage) addCacheToInput() {
+	u.cacheIsExtra = true
+	if u.total.n > 0 {
+		u.total.n = max(u.total.n, u.inputTokens()+u.outputTokens())
 	}
 }
 
@@ -195,7 +232,11 @@ func (u *usage) update(later *usage) {
 		*u = *later
 		return
 	}
-	u.cacheIsExtra = later.cacheIsExtra || u.cacheIsExtra && later.input.n == 0
+	if later.input.n > 0 {
+		u.cacheIsExtra = later.cacheIsExtra
+	} else if later.cachedTokens() > u.input.n {
+		u.cacheIsExtra = later.cacheIsExtra || u.cacheIsExtra
+	}
 	u.input.update(later.input)
 	u.cacheRead.update(later.cacheRead)
 	u.cacheWrite.update(later.cacheWrite)

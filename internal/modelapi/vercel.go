@@ -93,6 +93,9 @@ func (e *vercelEvent) apply(env *envelope, p *progress) bool {
 		p.failed = true
 	}
 	e.usage.placeCache()
+	if e.usage.cachedTokens() > e.usage.input.n { // Version 5 passes on Anthropic's counts, which exclude the cache.
+		e.usage.addCacheToInput()
+	}
 	p.report(&e.usage)
 	return true
 }

@@ -143,7 +143,8 @@ func WithModel(f func(*http.Request) string) Option {
 }
 
 // WithoutIncludeUsage stops the Budget from setting stream_options.include_usage in Chat
-// Completions requests. Use it if the upstream rejects that member. If a stream then reports no
+// Completions requests, and from hiding the usage chunk. Use it if the upstream rejects that member,
+// or if you need a usage chunk that the upstream sends without being asked. If a stream reports no
 // usage, its charge is an estimate.
 func WithoutIncludeUsage() Option {
 	return base.Option(nil, func(b *Budget) { b.keepStreamOptions = true })
@@ -159,13 +160,15 @@ func WithTransport() Option {
 	return base.Option(nil, func(b *Budget) { b.transport = true })
 }
 
-// WithCharge sets the function that returns the cost of each finished model call. By default, the
-// cost is Call.Cost. Use it for prices that a [Price] cannot express, or to record the calls in a
-// ledger. Reservations still use [WithPrices], but a used-up cost limit also rejects a free model.
+// WithCharge sets the function that returns the cost of each model call that has ended. By default,
+// the cost is Call.Cost. Use it for prices that a [Price] cannot express, to correct an estimate, or
+// to record the calls in a ledger. Reservations still use [WithPrices], but a used-up cost limit
+// also rejects a free model.
 //
-// f receives every call of [Transport] and [Reservation.Add], and every other charge of tokens. It
-// is called concurrently and should return quickly. Its context has the values of the call's
-// context, and is never cancelled. If f panics or returns a negative amount, Call.Cost applies.
+// f receives every charge of tokens, also for a stopped or broken call, and each call of
+// [Reservation.Add]. It is called concurrently and should return quickly. Its context has the values
+// of the call's context, and is never cancelled. If f panics or returns a negative amount, Call.Cost
+// applies.
 func WithCharge(f func(context.Context, Call) Micros) Option {
 	err := base.ErrorIf(f == nil, "WithCharge: the function is nil")
 	return base.Option(err, func(b *Budget) { b.charge = f })

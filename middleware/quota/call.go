@@ -21,14 +21,21 @@ import (
 // A call is one model call of [Transport], from its reservation to its charge.
 type call struct {
 	ctx     context.Context
+	request modelapi.Request
 	payers  []payer
 	settled sync.Once
+
+	source      io.Reader // body of the provider's response
+	closeSource func() error
+	reading     sync.Mutex // held while source is read; Close does not wait for it
+	closed      atomic.Bool
 
 	mu      sync.Mutex // protects the next group; not held while the body is read
 	tap     modelapi.Tap
 	tapped  http.ResponseWriter // writes through tap to passed
 	passed  responseBuffer
 	readErr error // error that has ended the body, or nil
+	overdue bool  // the usage of a whole answer has not arrived within drainTime
 }
 
 // A payer is one Budget's share of a call.
@@ -116,10 +123,7 @@ func (c *call) send(base http.RoundTripper, out *outgoing) (*http.Response, erro
 	defer func() { // even if base panics, because the reservations would be renewed forever
 		switch {
 		case original == nil && sent.started.Load():
-			c.settle(func(r *Reservation) *bill {
-				b := r.priceUsage(c.ctx, Usage{Input: r.likelyPrompt()})
-				return &b
-			})
+			c.charge(outcome{request: c.request}, false)
 		case original == nil, original.StatusCode >= http.StatusMultipleChoices:
 			c.cancel()
 		}
@@ -130,6 +134,7 @@ func (c *call) send(base http.RoundTripper, out *outgoing) (*http.Response, erro
 	}
 
 	response := *original // net/http refers to original until the body has ended
+	c.source, c.closeSource = original.Body, sync.OnceValue(original.Body.Close)
 	c.tap.ExpectModel()
 	c.tapped = c.tap.Wrap(&c.passed, mode)
 	c.passed.header = response.Header.Clone()
@@ -143,7 +148,7 @@ func (c *call) send(base http.RoundTripper, out *outgoing) (*http.Response, erro
 		*p.owner.open = append(*p.owner.open, c)
 		p.owner.mu.Unlock()
 	}
-	body := &callBody{call: c, source: original.Body, stopWatching: context.AfterFunc(c.ctx, c.finish)}
+	body := &callBody{call: c, stopWatching: context.AfterFunc(c.ctx, c.finish)}
 	// A body that is neither closed nor cancelled must not hold its reservations forever.
 	body.cleanup = runtime.AddCleanup(body, func(c *call) { go c.finish() }, c)
 	response.Body = body
@@ -180,24 +185,37 @@ func (c *call) settle(charge func(*Reservation) *bill) {
 
 var callWithoutUsage = degrade.Problem{
 	Feature: degrade.Quota, Cause: "call_without_usage",
-	Message: "the provider's response has no usage that can be read, so its charge is only an estimate: " +
+	Message: "the provider's response does not report its whole usage in a known format, so its charge is only an estimate: " +
 		"correct it with quota.WithCharge, or send the call without quota.Transport and use Reservation.Add",
 }
 
 // finish charges what the response has shown so far.
 func (c *call) finish() {
 	c.mu.Lock()
-	response, whole := c.tap.End(), c.readErr == io.EOF
+	response, isJSON := c.tap.End(), c.tap.Format().Framing == modelapi.JSON
+	finished := (c.readErr == io.EOF && response.Complete) || (response.Done && !response.Failed) || c.overdue
 	c.mu.Unlock()
+	if response.Rejected {
+		c.cancel()
+		return
+	}
+	unreadable := !response.Known && (finished || (response.HasAnswer && !isJSON))
+	c.charge(outcome{request: c.request, response: response.WithLikelyOutput(), finished: finished}, unreadable)
+}
+
+// charge settles the call. unreadable reports that the response has an answer in an unknown format.
+func (c *call) charge(o outcome, unreadable bool) {
 	c.settle(func(r *Reservation) *bill {
-		succeeded := whole && response.Complete
-		if succeeded && !response.HasUsage() && !response.Pending {
+		o.prompt = r.likelyPrompt()
+		if unreadable {
 			r.reporter().ReportInBackground(callWithoutUsage, nil)
+		} else {
+			r.warnIfFarOff(o, callWithoutUsage)
 		}
-		if succeeded && !response.Known && !response.HasOutput() {
-			return base.Ptr(r.priceUsage(c.ctx, r.plan.estimate))
+		if unreadable && !o.response.HasOutput() {
+			return base.Ptr(r.priceEstimate(c.ctx, r.plan.estimate))
 		}
-		return base.Ptr(r.priceResponse(c.ctx, response.WithLikelyOutput(), r.likelyPrompt()))
+		return base.Ptr(r.priceOutcome(c.ctx, o))
 	})
 }
 
@@ -216,7 +234,10 @@ func (r *Reservation) finishAbandonedCalls() {
 	open := slices.Clone(*r.open)
 	r.mu.Unlock()
 	for _, c := range open {
-		if c.ctx.Err() != nil || c.ctx.Done() != nil && c.ctx.Done() == r.ctx.Done() {
+		if c.ctx.Err() != nil {
+			c.finish()
+		} else if c.ctx.Done() != nil && c.ctx.Done() == r.ctx.Done() {
+			c.awaitUsage()
 			c.finish()
 		}
 	}

@@ -1,11 +1,8 @@
 package quota
 
 import (
-	"io"
 	"net/http"
 	"runtime"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/modelapi"
@@ -14,11 +11,8 @@ import (
 // A callBody is the response body that the SDK reads.
 type callBody struct {
 	*call
-	source       io.ReadCloser
 	stopWatching func() bool
 	cleanup      runtime.Cleanup
-	reading      sync.Mutex // held during Read; Close does not wait for it
-	closed       atomic.Bool
 }
 
 // Read returns the last bytes before it settles, so that the store delays no event.
@@ -35,54 +29,66 @@ func (b *callBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-func (b *callBody) read(p []byte) (n int, err error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	for b.passed.Len() == 0 && b.readErr == nil && len(p) > 0 {
-		b.mu.Unlock()
-		n, err = b.source.Read(p)
-		b.mu.Lock()
-		_, _ = b.tapped.Write(p[:n]) // a buffer accepts everything
-		if b.readErr = err; err != nil {
-			b.tap.End() // passes on an unfinished event
+func (c *call) read(p []byte) (n int, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for c.passed.Len() == 0 && c.readErr == nil && len(p) > 0 {
+		c.mu.Unlock()
+		n, err = c.source.Read(p)
+		c.mu.Lock()
+		_, _ = c.tapped.Write(p[:n]) // a buffer accepts everything
+		c.readErr = err
+		if err != nil {
+			c.tap.End() // passes on an unfinished event
 		}
 	}
-	if b.passed.Len() == 0 {
-		return 0, b.readErr
+	if c.passed.Len() == 0 {
+		return 0, c.readErr
 	}
-	return b.passed.Read(p)
+	return c.passed.Read(p)
 }
 
-// drainTime is the time for which Close waits for the usage of a finished answer.
-const drainTime = 200 * time.Millisecond
-
 func (b *callBody) Close() error {
-	if b.closed.Swap(true) {
-		return nil
+	if !b.closed.Swap(true) {
+		b.awaitUsage()
 	}
-	closeSource := sync.OnceValue(b.source.Close)
-	if b.reading.TryLock() {
-		if b.usageFollows() {
-			timer := time.AfterFunc(drainTime, func() { _ = closeSource() })
-			for p, err := make([]byte, 4<<10), error(nil); err == nil; {
-				_, err = b.read(p)
-			}
-			timer.Stop()
-		}
-		b.reading.Unlock()
-	}
-	err := closeSource()
+	err := b.closeSource()
 	b.end()
 	return err
 }
 
-// usageFollows reports whether the model has finished, but the usage has not been read. A caller
-// that stops at the last token would otherwise be charged an estimate.
-func (b *callBody) usageFollows() bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	stream := b.tap.Peek()
-	return b.readErr == nil && (b.tap.Format().Framing == modelapi.JSON || stream.Known && stream.Complete && !stream.HasUsage())
+// drainTime is the longest wait for the usage of a whole answer.
+const drainTime = 200 * time.Millisecond
+
+// awaitUsage discards the rest of the body if the answer has ended but its usage has not arrived.
+// A caller that leaves after the last token would otherwise be charged an estimate. If the answer
+// continues, awaitUsage returns immediately.
+func (c *call) awaitUsage() {
+	if !c.reading.TryLock() {
+		return
+	}
+	defer c.reading.Unlock()
+	if ending, exact := c.peek(); !ending || exact {
+		return
+	}
+	c.closed.Store(true)
+	timer := time.AfterFunc(drainTime, func() { _ = c.closeSource() })
+	buffer := make([]byte, 4<<10)
+	for ending := true; ending; ending, _ = c.peek() {
+		_, _ = c.read(buffer) // peek sees the error
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.overdue = !timer.Stop()
+}
+
+// peek reports whether only the end of the response is left to read, and whether its usage is known.
+func (c *call) peek() (ending, exact bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	stream := c.tap.Peek()
+	ending = c.readErr == nil && (stream.Ending || c.tap.Format().Framing == modelapi.JSON)
+	return ending, outcome{response: stream}.isExact()
 }
 
 func (b *callBody) end() {

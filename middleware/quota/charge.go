@@ -1,6 +1,7 @@
 package quota
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,13 +13,17 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 )
 
-// A Call is a finished model call, as the function of [WithCharge] receives it. If a response lists
+// A Call is a model call that has ended, as the function of [WithCharge] receives it. If a response lists
 // the usage of several models, as Anthropic's iterations do, each model has its own Call.
 type Call struct {
 	Model      string // the requested model
 	AnsweredBy string // the model that the response names, or ""
 	Usage      Usage  // the reported tokens, or an estimate if the response has not reported them
 	Cost       Micros // the cost at the prices of WithPrices, rounded up
+
+	// Estimated reports that a part of Usage was not reported, so Cost can differ from the
+	// provider's bill. That is the case if a call is stopped or breaks, for example.
+	Estimated bool
 
 	// The tokens in Usage that providers price separately. A count is 0 unless the response reports it.
 	CacheWrite1h int64 // tokens of Usage.CacheWrite that are cached for one hour
@@ -44,7 +49,7 @@ var (
 	}
 	noUsage = degrade.Problem{
 		Feature: degrade.Quota, Cause: "no_usage",
-		Message: "the response reports no usage, so its charge is an estimate that misses what the handler has added to the prompt: " +
+		Message: "the response does not report its whole usage, so its charge is an estimate that misses what the handler has added to the prompt: " +
 			"use quota.WithTransport",
 	}
 	countedTwice = degrade.Problem{
@@ -74,59 +79,56 @@ func (r *Reservation) reporter() *degrade.Reporter {
 	return &r.budget.problems
 }
 
-// price returns the bill for a finished call. It sets c.Cost from p.
-func (r *Reservation) price(ctx context.Context, c Call, p Price) (b bill) {
-	b = bill{}.plus(c.Usage, p)
-	if r.budget.charge == nil {
-		return b
+// price returns the bill for a call that has ended. It sets c.Cost from p.
+func (r *Reservation) price(ctx context.Context, c Call, p Price) bill {
+	b := bill{}.plus(c.Usage, p)
+	if r.budget.charge != nil {
+		c.Cost = Micros(b.cost())
+		if cost, err := r.budget.callCharge(ctx, c); err != nil {
+			r.reporter().ReportInBackground(chargeFailed, err)
+		} else {
+			b = bill{tokens: b.tokens, micros: clamp(int64(cost))}
+		}
 	}
+	if c.Estimated {
+		return b.asEstimate()
+	}
+	return b
+}
+
+// callCharge calls the function of WithCharge.
+func (b *Budget) callCharge(ctx context.Context, c Call) (cost Micros, err error) {
 	defer func() {
 		if p := recover(); p != nil { // A panic on a background goroutine would end the process.
-			r.reporter().ReportInBackground(chargeFailed, fmt.Errorf("panic: %v", p))
+			err = fmt.Errorf("panic: %v", p)
 		}
 	}()
-	c.Cost = Micros(b.cost())
-	cost := r.budget.charge(context.WithoutCancel(ctx), c)
+	cost = b.charge(context.WithoutCancel(ctx), c)
 	if cost < 0 {
-		r.reporter().ReportInBackground(chargeFailed, fmt.Errorf("it returned %v for the model %q", cost, c.Model))
-		return b
+		return 0, fmt.Errorf("it returned %v for the model %q", cost, c.Model)
 	}
-	return bill{tokens: b.tokens, micros: clamp(int64(cost))}
+	return cost, nil
 }
 
-// priceUsage returns the bill for tokens of the requested model that no response has reported.
-func (r *Reservation) priceUsage(ctx context.Context, u Usage) bill {
-	if u.total() == 0 {
-		return bill{}
+// callFor returns the Call and the price for one model's share of a response.
+func (r *Reservation) callFor(share modelapi.Share, answeredBy string) (Call, Price) {
+	d := share.Details
+	c := Call{
+		Model: r.plan.model, AnsweredBy: cmp.Or(share.Model, answeredBy), Usage: Usage(share.Usage),
+		CacheWrite1h: d[modelapi.CacheWrite1h], AudioInput: d[modelapi.AudioInput], AudioOutput: d[modelapi.AudioOutput],
+		ImageOutput: d[modelapi.ImageOutput], Searches: d[modelapi.Searches],
 	}
-	return r.price(ctx, Call{Model: r.plan.model, Usage: u}, r.plan.price)
-}
-
-// priceResponse returns the bill for the tokens in a response. prompt is the estimated input.
-func (r *Reservation) priceResponse(ctx context.Context, response modelapi.Result, prompt int64) (total bill) {
-	if response.Pending && response.Usage(prompt).Total() < r.plan.estimate.total() {
-		return r.priceUsage(ctx, r.plan.estimate)
+	if share.Model == "" {
+		return c, r.plan.price
 	}
-	for _, share := range response.Shares(prompt, r.plan.model) {
-		d, price := share.Details, r.plan.price
-		c := Call{
-			Model: r.plan.model, AnsweredBy: response.Model, Usage: Usage(share.Usage),
-			CacheWrite1h: d[modelapi.CacheWrite1h], AudioInput: d[modelapi.AudioInput], AudioOutput: d[modelapi.AudioOutput],
-			ImageOutput: d[modelapi.ImageOutput], Searches: d[modelapi.Searches],
-		}
-		if share.Model != "" {
-			c.AnsweredBy = share.Model
-			if own, err := r.budget.priceOf(share.Model); err == nil {
-				price = own
-			} else if r.plan.limitsCost() {
-				r.reporter().ReportInBackground(noPrice, err)
-			}
-		}
-		if c.Usage.total() > 0 || c.Searches > 0 {
-			total = total.add(r.price(ctx, c, price))
-		}
+	own, err := r.budget.priceOf(share.Model)
+	if err == nil {
+		return c, own
 	}
-	return total
+	if r.plan.limitsCost() {
+		r.reporter().ReportInBackground(noPrice, err)
+	}
+	return c, r.plan.price
 }
 
 // chargeResponse sets the charge for the response that the client has received, and reports a
@@ -134,8 +136,9 @@ func (r *Reservation) priceResponse(ctx context.Context, response modelapi.Resul
 func (s *spending) chargeResponse(response modelapi.Result, cause error) {
 	r, ctx := s.reserved, s.served.Context()
 	ended, counted := r.state()
-	endedNormally := cause == nil && (response.Complete || response.Done && !response.Failed)
-	guessed := endedNormally && response.Known && !response.HasUsage() && !response.Pending
+	o := outcome{request: s.request, response: response, prompt: s.prompt}
+	o.finished = cause == nil && (response.Complete || (response.Done && !response.Failed))
+	guessed := o.finished && response.Known && !response.HasUsage() && !response.Pending
 	s.charge = bill{}
 	switch {
 	case ended:
@@ -147,14 +150,16 @@ func (s *spending) chargeResponse(response modelapi.Result, cause error) {
 		}
 	case response.Stored(s.served), counted && (guessed || !response.Known):
 	case modelapi.CountsTokens(s.served) && !response.Known && (response.IsCount || !response.HasAnswer):
+	case modelapi.PollsOperation(s.served) && !response.Known && (response.IsOperation || !response.HasAnswer):
 	default:
-		s.charge = s.billFor(response, cause)
+		s.charge = s.billFor(o, cause)
 		switch {
 		case counted:
 			guard.Report(ctx, countedTwice, nil)
-		case guessed:
-			guard.Report(ctx, noUsage, nil)
 		case response.Known, !response.HasAnswer, response.Failed && !response.HasOutput():
+			if response.Known || s.charge.tokens > 0 {
+				r.warnIfFarOff(o, noUsage)
+			}
 		case s.tap.Format().Compressed:
 			guard.Report(ctx, compressed, nil)
 		case r.Tokens() > 0 || s.charge.tokens > 0: // Other requests, such as a GET of the history, are free.
@@ -164,13 +169,14 @@ func (s *spending) chargeResponse(response modelapi.Result, cause error) {
 }
 
 // billFor returns the bill for a response that the handler has not counted itself.
-func (s *spending) billFor(response modelapi.Result, cause error) bill {
+func (s *spending) billFor(o outcome, cause error) bill {
+	response := o.response
 	failed := errors.Is(cause, middleware.ErrFailed)
 	rejected := response.Status >= http.StatusBadRequest && !response.HasAnswer
 	used := Usage{Input: s.prompt}
 	switch {
 	case response.Pending, response.Known, response.HasOutput() && !rejected:
-		return s.reserved.priceResponse(s.served.Context(), response, s.prompt)
+		return s.reserved.priceOutcome(s.served.Context(), o)
 	case cause != nil && !failed && !errors.Is(cause, middleware.ErrNotShared): // cancelled or panicked
 	case failed, rejected:
 		return bill{}

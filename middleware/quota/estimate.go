@@ -47,6 +47,9 @@ func estimateByLength(r *http.Request, body []byte) Estimate {
 	if size == 0 {
 		return Estimate{}
 	}
+	if modelapi.HasNoOutput(r) {
+		return Estimate{Prompt: inputTokens(r.Header, body, size)}
+	}
 	return Estimate{inputTokens(r.Header, body, size), Unknown}
 }
 
@@ -118,6 +121,9 @@ func (b *Budget) chosenModel(r *http.Request) string {
 
 // setModel sets the model and its price. Only a cost limit requires a price.
 func (p *plan) setModel(model string, unambiguous bool) (err error) {
+	if short := modelapi.ShortModel(model); short != model && !p.budget.hasPrice(model) && p.budget.hasPrice(short) {
+		model = short
+	}
 	p.model = model
 	p.price, err = p.budget.priceOf(model)
 	d := middleware.Denial{Reason: middleware.UnknownModel, Err: err}

@@ -71,6 +71,14 @@ type bill struct {
 	tokens   int64
 	micros   int64  // rounded down
 	fraction uint64 // the rest, in millionths of a micro
+
+	estimatedTokens, estimatedMicros int64 // the share of the calls that are estimates
+}
+
+// asEstimate returns b with all its calls marked as estimates.
+func (b bill) asEstimate() bill {
+	b.estimatedTokens, b.estimatedMicros = b.tokens, b.cost()
+	return b
 }
 
 // plus returns b with one more call. No argument can be negative.
@@ -86,7 +94,13 @@ func (b bill) plus(u Usage, p Price) bill {
 // add returns the sum of two bills.
 func (b bill) add(other bill) bill {
 	fraction := b.fraction + other.fraction
-	return bill{clamp(b.tokens + other.tokens), clamp(b.micros + other.micros + int64(fraction/million)), fraction % million}
+	return bill{
+		tokens:          clamp(b.tokens + other.tokens),
+		micros:          clamp(b.micros + other.micros + int64(fraction/million)),
+		fraction:        fraction % million,
+		estimatedTokens: clamp(b.estimatedTokens + other.estimatedTokens),
+		estimatedMicros: clamp(b.estimatedMicros + other.estimatedMicros),
+	}
 }
 
 func (b *bill) addCost(tokens int64, perMillion Micros) {

@@ -163,7 +163,7 @@ func (p *plan) limitsUsage() bool {
 	return p.hasLimit(func(l Limit) bool { return l.kind == reservations.Tokens })
 }
 
-func (p *plan) reserved() bill { return bill{}.plus(p.estimate, p.price) }
+func (p *plan) reserved() bill { return bill{}.plus(p.estimate, p.price).asEstimate() }
 
 // setEstimate sets the usage to reserve. The parts and the price must be set.
 func (p *plan) setEstimate(e Estimate) {

@@ -65,7 +65,7 @@ func (b *Budget) Plan(r *http.Request, body func() ([]byte, error)) (middleware.
 	switch {
 	case modelapi.ListsModels(r):
 		s.plan.setRule(exempt)
-	case modelapi.CountsTokens(r):
+	case modelapi.CountsTokens(r), modelapi.PollsOperation(r):
 		s.plan.setRule(needsRoom)
 	default:
 		s.plan.setEstimate(estimate)
@@ -159,6 +159,12 @@ func (s *spending) Begin(w http.ResponseWriter, r *http.Request) (http.ResponseW
 // Cost returns the money that Settle has charged. The guard passes it to the metrics.
 func (s *spending) Cost() int64 { return s.reserved.usedWithCalls().cost() }
 
+// Estimated returns the share of the charge that comes from estimated calls.
+func (s *spending) Estimated() (tokens, cost int64) {
+	used := s.reserved.usedWithCalls()
+	return used.estimatedTokens, min(used.estimatedMicros, used.cost()) // Only the share is rounded for each call.
+}
+
 // Waive makes Settle cancel the reservation. The guard calls it if an inner guard has responded
 // without running the handler.
 func (s *spending) Waive() { s.begun = false }
@@ -168,7 +174,8 @@ func (s *spending) Waive() { s.begun = false }
 func (s *spending) EndResponse(cause error) {
 	if s.tap != nil && !s.ended {
 		s.prompt += s.late.extraTokens()
-		s.ended, s.charge = true, bill{}.plus(Usage{Input: s.prompt}, s.plan.price) // applies if an outer writer panics during End
+		s.ended = true
+		s.charge = bill{}.plus(Usage{Input: s.prompt}, s.plan.price).asEstimate() // applies if an outer writer panics during End
 		if response := s.tap.End(); s.begun {
 			s.chargeResponse(response, cause)
 		}

@@ -30,7 +30,8 @@ import (
 // The context of each call must descend from the handler's context or from [NewContext]. The call
 // reserves its estimate from the token and cost limits of all Budgets in that context. It is
 // settled when its response ends, is closed or is cancelled, even after the handler has returned.
-// A stopped call costs its prompt and the output so far. A call that the provider rejects is free.
+// A stopped call costs an estimate of its prompt and the output so far; see [Call.Estimated]. A call
+// that the provider rejects is free.
 //
 // If a call does not fit, or its model has no price, the call is not sent. The SDK receives an
 // error response with X-Should-Retry: false. If the handler then fails, the guard replaces the
@@ -60,6 +61,10 @@ var (
 		Feature: degrade.Quota, Cause: "transport_unused",
 		Message: "quota.Transport charges nothing, because the Budget charges the client's response: give the Budget quota.WithTransport",
 	}
+	batchNotCharged = degrade.Problem{
+		Feature: degrade.Quota, Cause: "batch_not_charged",
+		Message: "the calls in a provider's batch are not charged: when you fetch the results, charge them with Reservation.Add or Budget.Adjust",
+	}
 	noCall = degrade.Problem{
 		Feature: degrade.Quota, Cause: "no_call",
 		Message: "a request succeeded without a model call, so it was not charged: " +
@@ -77,10 +82,13 @@ func (t *transport) CloseIdleConnections() {
 
 // RoundTrip implements [http.RoundTripper].
 func (t *transport) RoundTrip(r *http.Request) (*http.Response, error) {
+	innermost, _ := From(r.Context())
+	if innermost != nil && modelapi.StartsBatch(r) && innermost.plan.limitsUsage() {
+		innermost.reporter().ReportInBackground(batchNotCharged, nil)
+	}
 	if !mayCallModel(r) || r.Context().Value(chargedKey{}) != nil {
 		return t.base.RoundTrip(r)
 	}
-	innermost, _ := From(r.Context())
 	out, err := readOutgoing(r, innermost.hasEstimate())
 	if err != nil {
 		_ = r.Body.Close()
@@ -92,7 +100,7 @@ func (t *transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if innermost == nil {
 		cmp.Or(guard.From(r.Context()).Problems, &t.problems).ReportInBackground(noBudget, nil)
 	}
-	c := &call{ctx: r.Context()}
+	c := &call{ctx: r.Context(), request: out.content}
 	rejection := rejectionOf(innermost)
 	wasRejected := rejection.Err() != nil
 	if err := c.reserve(innermost, out); err != nil {
@@ -276,10 +284,12 @@ func rejectCall(r *http.Request, d middleware.Denial) *http.Response {
 	body, _ := json.Marshal(map[string]any{ // cannot fail for strings
 		"type": "error", "error": map[string]any{"message": d.Detail, "type": d.Reason, "code": d.Reason},
 	})
+	// Google's client for Interactions ignores X-Should-Retry. Retry-After-Ms replaces its back-off.
+	header := http.Header{"Content-Type": {"application/json"}, "X-Should-Retry": {"false"}, "Retry-After-Ms": {"1"}}
 	return &http.Response{
 		Status: fmt.Sprintf("%d %s", status, http.StatusText(status)), StatusCode: status,
 		Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1, Request: r,
-		Header: http.Header{"Content-Type": {"application/json"}, "X-Should-Retry": {"false"}},
+		Header: header,
 		Body:   io.NopCloser(bytes.NewReader(body)), ContentLength: int64(len(body)),
 	}
 }
