@@ -4,7 +4,7 @@ import "net/http"
 
 // apis registers the supported APIs. A decoder tries them in this order. Chat is last, because its
 // reader also takes the usage of unknown APIs.
-var apis = []*API{Responses, Anthropic, Gemini, Vercel, Ollama, Chat}
+var apis = []*API{Responses, Anthropic, Gemini, Interactions, Vercel, Ollama, Chat}
 
 // An API is a vocabulary of JSON requests, bodies and events. A nil *API means an unknown API.
 // Only newReader is required.
