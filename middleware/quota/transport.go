@@ -102,7 +102,6 @@ func (t *transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 	c := &call{ctx: r.Context(), request: out.content}
 	rejection := rejectionOf(innermost)
-	wasRejected := rejection.Err() != nil
 	if err := c.reserve(innermost, out); err != nil {
 		_ = r.Body.Close()
 		if r.Context().Err() != nil {
@@ -112,9 +111,7 @@ func (t *transport) RoundTrip(r *http.Request) (*http.Response, error) {
 		rejection.Set(denied)
 		return rejectCall(r, denied.Denial), nil
 	}
-	if wasRejected { // The handler continues, for example with a cheaper model.
-		rejection.Set(nil)
-	}
+	rejection.Admit()
 	if len(c.payers) == 0 {
 		return t.base.RoundTrip(out.Request)
 	}

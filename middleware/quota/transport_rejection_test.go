@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/http"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/quota"
+	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 func TestCallRejectedByTheOuterBudgetCostsTheInnerBudgetNothing(t *testing.T) {
@@ -100,6 +102,35 @@ func TestHandlerKeepsItsResponseAfterACheaperCall(t *testing.T) {
 		http.Error(w, "database error", http.StatusInternalServerError)
 	}})
 	assert.Equal(t, http.StatusInternalServerError, s.send().StatusCode)
+}
+
+func TestAnotherAgentsCallDoesNotHideARejection(t *testing.T) {
+	for name, respond := range map[string]http.HandlerFunc{
+		"server error": func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "failed", http.StatusBadGateway) },
+		"stream":       streams("data: the other agent's half\n\n"),
+	} {
+		p := newProvider(t, said("2"))
+		s := serve(t, setup{
+			budget: transportBudget(t, memlock.New(), quota.Cost(200, month)),
+			guard:  []middleware.Option{middleware.WithReplay(replay.New(nil, time.Hour))},
+			handler: func(w http.ResponseWriter, r *http.Request) {
+				var agents sync.WaitGroup
+				rejected := make(chan struct{})
+				agents.Go(func() {
+					defer close(rejected)
+					assert.Equal(t, http.StatusTooManyRequests, p.call(r.Context(), modelRequest("dear", `"max_tokens":10,`)).StatusCode)
+				})
+				agents.Go(func() {
+					<-rejected
+					assert.Equal(t, http.StatusOK, p.call(r.Context(), modelRequest("std", `"max_tokens":10,`)).StatusCode)
+				})
+				agents.Wait()
+				respond(w, r)
+			},
+		})
+		assert.Contains(t, s.send(set("Idempotency-Key", "k")).Text, `"reason":"insufficient_quota"`, name)
+		assert.NotEqual(t, http.StatusOK, s.send(set("Idempotency-Key", "k")).StatusCode, "%s: the retry", name)
+	}
 }
 
 func TestCostLimitRejectsAModelThatOnlyWithChargePrices(t *testing.T) {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"sync/atomic"
 
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -33,46 +32,3 @@ func (w *Writer) DiscardLateError(ctx context.Context) (previous context.Context
 	}
 	return previous
 }
-
-// A Rejection records that a quota has rejected an outgoing call of a running handler. The handler
-// is not stopped, because it can continue without the call. If it fails, the guard reports the
-// rejection to the client. A Rejection is safe for concurrent use.
-type Rejection struct {
-	err       atomic.Pointer[error]
-	continued atomic.Bool // whether the handler has written since the last call of Set
-}
-
-type rejectionKey struct{}
-
-// WithRejection returns a context with a Rejection. Nested guards share one.
-func WithRejection(ctx context.Context) context.Context {
-	if RejectionFrom(ctx) != nil {
-		return ctx
-	}
-	return context.WithValue(ctx, rejectionKey{}, new(Rejection))
-}
-
-// RejectionFrom returns the Rejection of ctx, or nil.
-func RejectionFrom(ctx context.Context) *Rejection {
-	r, _ := ctx.Value(rejectionKey{}).(*Rejection)
-	return r
-}
-
-// Set records the reason for the rejection. r can be nil.
-func (r *Rejection) Set(err error) {
-	if r != nil {
-		r.continued.Store(false)
-		r.err.Store(&err)
-	}
-}
-
-// Err returns the latest argument of Set, or nil. r can be nil.
-func (r *Rejection) Err() error {
-	if r == nil || r.err.Load() == nil {
-		return nil
-	}
-	return *r.err.Load()
-}
-
-// Continued reports whether the handler has written to its client since the rejection.
-func (r *Rejection) Continued() bool { return r.continued.Load() }

@@ -169,7 +169,7 @@ func (w *Writer) wrote(n int) {
 	w.writing.Store(false)
 	w.size += n
 	if n > 0 && w.rejection != nil {
-		w.rejection.continued.Store(true)
+		w.rejection.wrote.Store(true)
 	}
 	w.commit(http.StatusOK)
 }
