@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -36,6 +38,7 @@ var (
 // A service is a chat back end whose pods share a Redis and a provider.
 type service struct {
 	t        *testing.T
+	sdk      string
 	provider provider
 	ask      askFunc
 	redis    *redistest.Server
@@ -47,7 +50,7 @@ type service struct {
 func eachSDK(t *testing.T, limit quota.Micros, test func(*testing.T, *service)) {
 	for name, connect := range sdks {
 		t.Run(name, func(t *testing.T) {
-			s := &service{t: t, redis: redistest.Start(t), limit: quota.Cost(limit, quota.PerMonth(nil))}
+			s := &service{t: t, sdk: name, redis: redistest.Start(t), limit: quota.Cost(limit, quota.PerMonth(nil))}
 			server := sitetest.Serve(t, &s.provider, false)
 			s.ask = connect(t, server.URL, &http.Client{Transport: quota.Transport(server.Client().Transport)})
 			test(t, s)
@@ -149,12 +152,26 @@ func TestBalanceEqualsTheBill(t *testing.T) {
 	})
 }
 
-func TestStoppedCallIsChargedNearTheBill(t *testing.T) {
+func TestStoppedCallIsChargedNearTheBillOrWarns(t *testing.T) {
 	eachSDK(t, 1e9, func(t *testing.T, s *service) {
 		const stopAfter = 60
 		s.provider.stopAfter.Store(stopAfter)
-		for _, prompt := range []string{"Hi", english, history} {
-			arrived, tokens := make(chan struct{}), 0
+		for _, tt := range []struct {
+			prompt, problem string
+			except          []string // the SDKs for which the problem does not exist
+		}{
+			{prompt: "Hi"},
+			{prompt: english},
+			{prompt: history},
+			{strings.Repeat(history, 50), "quota/cache_unknown", []string{"Anthropic"}},
+			{storedPrefix, "quota/stored_history", []string{"OpenAI", "Anthropic", "Google"}},
+		} {
+			arrived, tokens, prompt := make(chan struct{}), 0, tt.prompt
+			var estimated atomic.Bool
+			ledger := quota.WithCharge(func(_ context.Context, c quota.Call) quota.Micros {
+				estimated.Store(c.Estimated)
+				return c.Cost
+			})
 			pod := s.newPod(func(w http.ResponseWriter, r *http.Request) {
 				_ = s.ask(r.Context(), modelCall{"large", prompt, 4000, func(text string) {
 					streamTo(w).onToken(text)
@@ -162,8 +179,8 @@ func TestStoppedCallIsChargedNearTheBill(t *testing.T) {
 						close(arrived)
 					}
 				}})
-			})
-			billBefore, usedBefore := s.provider.bill.Load(), s.used()
+			}, ledger)
+			usedBefore, problemsBefore := s.used(), s.seen.Problems()
 			var client sync.WaitGroup
 			client.Go(func() { sendMessage(pod, "1") })
 			select {
@@ -173,9 +190,19 @@ func TestStoppedCallIsChargedNearTheBill(t *testing.T) {
 			}
 			require.Contains(t, sendMessage(pod, "1", sitetest.Path("/stop")).Text, "true")
 			client.Wait()
-			bill, used := s.provider.bill.Load()-billBefore, s.used()-usedBefore
+			bill, discount, used := s.provider.bill.Swap(0), s.provider.discount.Swap(0), s.used()-usedBefore
+			problem := strings.TrimSpace(strings.TrimPrefix(s.seen.Problems(), problemsBefore))
 			t.Logf("prompt of %d bytes: billed %d, charged %d", len(prompt), bill, used)
+			assert.True(t, estimated.Load())
+			if tt.problem != "" && !slices.Contains(tt.except, s.sdk) {
+				assert.Equal(t, tt.problem, problem)
+				continue
+			}
+			if s.sdk != "Anthropic" { // Only Anthropic reports the cached share before the answer.
+				bill += discount
+			}
 			assert.InEpsilon(t, bill, used, 0.2)
+			assert.Empty(t, problem)
 		}
 	})
 }
@@ -237,7 +264,9 @@ func TestGinClientGetsTheDenial(t *testing.T) {
 				assert.ErrorContains(t, err, "insufficient_quota")
 				fail(c, err)
 			})
+			start := time.Now()
 			a := sendMessage(sitetest.Serve(t, router, false), name, sitetest.Set("Idempotency-Key", "1"))
+			assert.Less(t, time.Since(start), 3*time.Second, "%s: the SDK must not back off", name)
 			assert.Equal(t, http.StatusTooManyRequests, a.StatusCode, name)
 			assert.Contains(t, a.Text, `"code":"insufficient_quota"`, name)
 			assert.NotContains(t, a.Text, "secret", name)

@@ -3,23 +3,14 @@
 package billing
 
 import (
-	"context"
-	"errors"
 	"fmt"
 	"io"
 	"net/http"
 	"regexp"
 	"strings"
 	"sync/atomic"
-	"testing"
 
-	"github.com/anthropics/anthropic-sdk-go"
-	anthropicoption "github.com/anthropics/anthropic-sdk-go/option"
-	"github.com/openai/openai-go/v3"
-	openaioption "github.com/openai/openai-go/v3/option"
-	"github.com/stretchr/testify/require"
 	"github.com/tidwall/gjson"
-	"google.golang.org/genai"
 
 	"github.com/reqlock/reqlock/middleware/quota"
 )
@@ -37,20 +28,29 @@ const english = "When two requests for the same chat arrive together, the second
 // token approximates a real tokenizer, and is independent of the estimate in package quota.
 var token = regexp.MustCompile(` ?[A-Za-z]{1,9}|[^ ]`)
 
-// A provider serves three model APIs and keeps its own bill. Each answer reaches its output limit.
+// A provider serves five model APIs and keeps its own bill. Each answer reaches its output limit.
+// A third of a short prompt is cached, and all but 2,000 tokens of a long one.
 type provider struct {
 	bill      atomic.Int64 // micros, rounded up for each call
+	discount  atomic.Int64 // micros that the cache has saved
 	calls     atomic.Int64
 	failures  atomic.Int64 // number of calls to reject with 503
 	stopAfter atomic.Int64 // if not 0, a stream waits for its cancellation after this many tokens
 	hold      atomic.Pointer[chan struct{}]
 }
 
+// storedTokens is the size of the history that a call can name instead of sending it.
+const storedTokens = 60_000
+
 // measure returns the tokens of a request's prompt and its output limit.
 func measure(body []byte) (prompt, limit int64) {
 	first := func(paths string) gjson.Result { return gjson.GetBytes(body, "["+paths+"]").Array()[0] }
-	text := first("messages.0.content.0.text,messages.0.content,contents.0.parts.0.text").String()
-	return int64(len(token.FindAllString(text, -1))), first("max_tokens,max_completion_tokens,generationConfig.maxOutputTokens").Int()
+	text := first("messages.0.content.0.text,messages.0.content,contents.0.parts.0.text,input").String()
+	prompt = int64(len(token.FindAllString(text, -1)))
+	if strings.Contains(string(body), `"previous_`) {
+		prompt += storedTokens
+	}
+	return prompt, first("max_tokens,max_completion_tokens,max_output_tokens,generationConfig.maxOutputTokens,generation_config.max_output_tokens").Int()
 }
 
 func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -71,16 +71,22 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if _, call, ok := strings.Cut(r.URL.Path, "/models/"); ok {
 		a.model, call, _ = strings.Cut(call, ":")
 		format, streamed = a.gemini, call == "streamGenerateContent"
-	} else if r.URL.Path == "/v1/messages" {
+	}
+	switch r.URL.Path {
+	case "/v1/messages":
 		format = a.anthropic
+	case "/v1/responses":
+		format = a.responses
+	case "/v1/interactions":
+		format = a.interactions
 	}
 	stop := p.stopAfter.Load()
 	if stop > 0 {
 		a.output = stop
-	} else {
-		a.cached = a.prompt / 3
 	}
+	a.cached = max(a.prompt/3, a.prompt-2000)
 	price := prices[a.model]
+	p.discount.Add(a.cached * int64(price.Input-price.CacheRead) / 1_000_000)
 	p.bill.Add(((a.prompt-a.cached)*int64(price.Input) + a.cached*int64(price.CacheRead) + a.output*int64(price.Output) + 999_999) / 1_000_000)
 
 	tokens := token.FindAllString(strings.Repeat(english, int(a.output)), int(a.output))
@@ -100,7 +106,10 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		<-r.Context().Done()
 		return
 	}
-	fmt.Fprint(w, end)
+	for event := range strings.SplitAfterSeq(end, "\n\n") { // An SDK can close the stream before the usage.
+		fmt.Fprint(w, event)
+		w.(http.Flusher).Flush()
+	}
 }
 
 // An answer has a method for each API. Each method returns the plain response and three parts of
@@ -125,10 +134,32 @@ func (a *answer) openAI(text string) (whole, start, delta, end string) {
 		"", data(chunk + `[{"index":0,"delta":{"content":%q},"finish_reason":null}]}`), end + data("[DONE]")
 }
 
-func (a *answer) anthropic(text string) (whole, start, delta, end string) {
+func event(name, members string) string {
+	return "event: " + name + "\n" + data(`{"type":"`+name+`"`+members+`}`)
+}
+
+func (a *answer) responses(text string) (whole, start, delta, end string) {
+	whole = fmt.Sprintf(`{"id":"resp_1","object":"response","status":"completed","output":[{"type":"message","content":[{"type":"output_text","text":%q}]}],`+
+		`"usage":{"input_tokens":%d,"input_tokens_details":{"cached_tokens":%d},"output_tokens":%d}}`, text, a.prompt, a.cached, a.output)
+	return whole, event("response.created", `,"response":{"id":"resp_1","status":"in_progress"}`),
+		event("response.output_text.delta", `,"delta":%q`),
+		event("response.output_text.done", fmt.Sprintf(`,"text":%q`, text)) + event("response.completed", `,"response":`+whole)
+}
+
+func (a *answer) interactions(text string) (whole, start, delta, end string) {
 	event := func(name, members string) string {
-		return "event: " + name + "\n" + data(`{"type":"`+name+`"`+members+`}`)
+		return "event: " + name + "\n" + data(`{`+members+`,"event_type":"`+name+`"}`)
 	}
+	thoughts := a.output / 4
+	completed := fmt.Sprintf(`"id":"i","status":"completed","usage":{"total_input_tokens":%d,"total_cached_tokens":%d,`+
+		`"total_output_tokens":%d,"total_thought_tokens":%d,"total_tokens":%d}`, a.prompt, a.cached, a.output-thoughts, thoughts, a.prompt+a.output)
+	return fmt.Sprintf(`{%s,"steps":[{"type":"model_output","content":[{"type":"text","text":%q}]}]}`, completed, text),
+		event("interaction.created", `"interaction":{"id":"i","status":"in_progress"}`) + event("step.start", `"index":0,"step":{"type":"model_output"}`),
+		event("step.delta", `"index":0,"delta":{"type":"text","text":%q}`),
+		event("step.stop", `"index":0`) + event("interaction.completed", `"interaction":{`+completed+`}`) + "event: done\n" + data("[DONE]")
+}
+
+func (a *answer) anthropic(text string) (whole, start, delta, end string) {
 	message := func(content string, output int64) string {
 		return fmt.Sprintf(`{"type":"message","role":"assistant","model":%q,"content":[%s],"usage":{"input_tokens":%d,"cache_read_input_tokens":%d,"output_tokens":%d}}`,
 			a.model, content, a.prompt-a.cached, a.cached, output)
@@ -147,88 +178,4 @@ func (a *answer) gemini(text string) (whole, start, delta, end string) {
 			text, a.prompt, a.cached, a.output, a.prompt+a.output)
 	}
 	return last(text), "", data(candidate + `}]}`), data(last(""))
-}
-
-// A modelCall is one request to the provider. If onToken is nil, the call is not streamed.
-type modelCall struct {
-	model, prompt string
-	limit         int64
-	onToken       func(text string)
-}
-
-type askFunc func(context.Context, modelCall) error
-
-// sdks creates a client of each SDK for the provider at url.
-var sdks = map[string]func(t *testing.T, url string, client *http.Client) askFunc{
-	"OpenAI": func(_ *testing.T, url string, client *http.Client) askFunc {
-		ai := openai.NewClient(openaioption.WithBaseURL(url+"/v1"), openaioption.WithAPIKey("test"), openaioption.WithHTTPClient(client))
-		return func(ctx context.Context, q modelCall) error {
-			params := openai.ChatCompletionNewParams{
-				Model: q.model, MaxCompletionTokens: openai.Int(q.limit),
-				Messages: []openai.ChatCompletionMessageParamUnion{openai.UserMessage(q.prompt)},
-			}
-			if q.onToken == nil {
-				_, err := ai.Chat.Completions.New(ctx, params)
-				if e, ok := errors.AsType[*openai.Error](err); ok {
-					return fmt.Errorf("%w: %s", err, e.Code) // Only this SDK omits the body from the message.
-				}
-				return err
-			}
-			stream := ai.Chat.Completions.NewStreaming(ctx, params)
-			defer stream.Close()
-			for stream.Next() {
-				if text := stream.Current().Choices[0].Delta.Content; text != "" { // panics if the usage chunk is not hidden
-					q.onToken(text)
-				}
-			}
-			return stream.Err()
-		}
-	},
-	"Anthropic": func(_ *testing.T, url string, client *http.Client) askFunc {
-		ai := anthropic.NewClient(anthropicoption.WithoutEnvironmentDefaults(),
-			anthropicoption.WithBaseURL(url), anthropicoption.WithAPIKey("test"), anthropicoption.WithHTTPClient(client))
-		return func(ctx context.Context, q modelCall) error {
-			params := anthropic.MessageNewParams{
-				Model: anthropic.Model(q.model), MaxTokens: q.limit,
-				Messages: []anthropic.MessageParam{anthropic.NewUserMessage(anthropic.NewTextBlock(q.prompt))},
-			}
-			if q.onToken == nil {
-				_, err := ai.Messages.New(ctx, params)
-				return err
-			}
-			stream := ai.Messages.NewStreaming(ctx, params)
-			defer stream.Close()
-			for stream.Next() {
-				if text := stream.Current().Delta.Text; text != "" {
-					q.onToken(text)
-				}
-			}
-			return stream.Err()
-		}
-	},
-	"Google": func(t *testing.T, url string, client *http.Client) askFunc {
-		ai, err := genai.NewClient(t.Context(), &genai.ClientConfig{
-			Backend: genai.BackendGeminiAPI, APIKey: "test", HTTPClient: client,
-			HTTPOptions: genai.HTTPOptions{BaseURL: url, RetryOptions: &genai.HTTPRetryOptions{
-				InitialDelay: new(0.001), Jitter: new(0.0), Attempts: new(int32(3)),
-			}},
-		})
-		require.NoError(t, err)
-		return func(ctx context.Context, q modelCall) error {
-			config := &genai.GenerateContentConfig{MaxOutputTokens: int32(q.limit)}
-			if q.onToken == nil {
-				_, err := ai.Models.GenerateContent(ctx, q.model, genai.Text(q.prompt), config)
-				return err
-			}
-			for chunk, err := range ai.Models.GenerateContentStream(ctx, q.model, genai.Text(q.prompt), config) {
-				if err != nil {
-					return err
-				}
-				if text := chunk.Text(); text != "" {
-					q.onToken(text)
-				}
-			}
-			return nil
-		}
-	},
 }
