@@ -94,7 +94,7 @@ const Late = 10 * time.Minute
 // store uses its own clock, so all processes see the same windows.
 //
 // Any error except ErrLapsed means that the call failed or that its outcome is unknown. Such an
-// error matches lock.ErrUnavailable, lock.ErrBusy under overload, or the cause of ctx.
+// error matches lock.ErrUnavailable or the cause of ctx.
 //
 // A reservation counts as spent. It takes one request from each Requests limit, its Tokens from
 // each Tokens limit, and one slot. If it is not settled or renewed within its TTL, it lapses:
