@@ -31,7 +31,7 @@ type session struct {
 	name    string // the ensemble's name in errors and events
 	client  atomic.Pointer[client]
 	health  *lockcore.Health
-	checks  singleflight.Group // the barriers of checkMajority, by tick
+	checks  singleflight.Group
 	created time.Time
 
 	refusesLocks atomic.Bool // whether the ensemble replied to the latest acquire with an error
@@ -155,9 +155,31 @@ func (s *session) barrier(_ context.Context, cl *client) error {
 	return ignore(err, zk.ErrNoNode)
 }
 
-// checkMajority returns nil if a barrier commits that was sent after the call began. The calls of
-// one tick share a barrier, which waits for as long as a lease can last.
+// checkMajority returns nil if a barrier commits that was sent after the call
+// began. Concurrent calls share their barriers.
 func (s *session) checkMajority(ctx context.Context) error {
+	if lockcore.IsPatient(ctx) {
+		return s.checkMajorityPatiently(ctx)
+	}
+	for began := time.Now(); ; {
+		shared := s.checks.DoChan("", func() (any, error) {
+			sent := time.Now()
+			return sent, s.do(s.lifetime, s.barrier)
+		})
+		select {
+		case result := <-shared:
+			if result.Err != nil || !result.Val.(time.Time).Before(began) {
+				return result.Err
+			}
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// checkMajorityPatiently does not wait for an earlier barrier. The calls of one tick share
+// a barrier, which waits for as long as a lease can last.
+func (s *session) checkMajorityPatiently(ctx context.Context) error {
 	tick := time.Since(s.created).Truncate(barrierTick) + barrierTick
 	time.Sleep(tick - time.Since(s.created))
 	shared := s.checks.DoChan(tick.String(), func() (any, error) {

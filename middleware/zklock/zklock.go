@@ -35,6 +35,7 @@ import (
 	"github.com/go-zookeeper/zk"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -81,6 +82,8 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.
 	switch {
 	case ctx.Err() != nil:
 		return nil, context.Cause(ctx)
+	case errors.Is(outage, lag.ErrOverloaded):
+		return nil, fmt.Errorf("zklock: %w", outage)
 	case outage != nil:
 		return nil, fmt.Errorf("zklock: %w: %v", lock.ErrUnavailable, outage)
 	}
