@@ -85,8 +85,9 @@ class User {
     for (let i = 0; i < actionsPerUser; i++) {
       this.id = `${this.seed}-${i}`;
       this.faults = newFaults(this.random);
+      this.body = this.random(4) ? "quick" : "slow";
       const action = [this.pay, this.ask, this.askAndStop, this.reloadAndStop][this.random(4)];
-      this.context = `${action.name} ${this.id} with ${JSON.stringify(this.faults)}`;
+      this.context = `${action.name} ${this.id} (${this.body}) with ${JSON.stringify(this.faults)}`;
       const hang = sleep(hangAfter, "a call has not ended", { ref: false });
       const problem = await Promise.race([action.call(this).catch((error) => `an unexpected error: ${error}`), hang]);
       if (problem) {
@@ -110,7 +111,7 @@ class User {
 
   async pay() {
     const client = createClient();
-    await untilSuccess(async () => (await client.fetch(`${this.url}/pay/${this.id}`, { method: "POST", body: "5" })).ok);
+    await untilSuccess(async () => (await client.fetch(`${this.url}/pay/${this.id}`, { method: "POST", body: this.body })).ok);
     if ((await this.state()).runs !== 1) return "a payment has not run once";
   }
 
@@ -118,7 +119,7 @@ class User {
     const client = this.newClient();
     let words;
     await untilSuccess(async () => {
-      const response = await client.fetch(`${this.url}/chat/${this.id}`, { method: "POST", body: "hello" });
+      const response = await client.fetch(`${this.url}/chat/${this.id}`, { method: "POST", body: this.body });
       words = [];
       for await (const chunk of response.body) words.push(...(Buffer.from(chunk).toString().match(/w\d/g) ?? []));
       return response.ok;
