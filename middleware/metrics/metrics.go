@@ -31,6 +31,7 @@ var (
 type Metrics struct {
 	requests, tokens, fallbackLeases *prometheus.CounterVec
 	cost, quotaDenials               *prometheus.CounterVec
+	estimatedTokens, estimatedCost   *prometheus.CounterVec
 	degraded                         *prometheus.CounterVec
 	wait, hold                       *prometheus.HistogramVec
 	held, fallback                   *prometheus.GaugeVec
@@ -55,6 +56,12 @@ func New() *Metrics {
 		}, byRoute),
 		cost: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "reqlock_cost_total", Help: "Money charged to quotas, in the currency of the prices.",
+		}, byRoute),
+		estimatedTokens: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "reqlock_estimated_tokens_total", Help: "Share of reqlock_tokens_total from calls whose charge is an estimate.",
+		}, byRoute),
+		estimatedCost: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "reqlock_estimated_cost_total", Help: "Share of reqlock_cost_total from calls whose charge is an estimate.",
 		}, byRoute),
 		quotaDenials: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "reqlock_quota_denials_total", Help: "Requests that exceeded a limit of a quota scope.",
@@ -161,7 +168,7 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 func (m *Metrics) collectors() []prometheus.Collector {
 	return append([]prometheus.Collector{
 		m.requests, m.tokens, m.cost, m.quotaDenials, m.fallbackLeases, m.wait, m.hold, m.held, m.fallback,
-		m.degraded, m.lost, m.expired, m.backendFailures, m.backendsDown,
+		m.estimatedTokens, m.estimatedCost, m.degraded, m.lost, m.expired, m.backendFailures, m.backendsDown,
 	}, m.memory...)
 }
 
@@ -186,6 +193,8 @@ type routeSeries struct {
 	quotaDenials           *prometheus.CounterVec // by scope
 	cost                   prometheus.Counter
 	tokens, fallbackLeases prometheus.Counter
+	estimatedTokens        prometheus.Counter
+	estimatedCost          prometheus.Counter
 	wait, hold             prometheus.Observer
 	slotWait               prometheus.Observer // nil without a pool
 	held, fallback         prometheus.Gauge
@@ -197,15 +206,17 @@ func (m *Metrics) seriesOf(route *telemetry.Route) *routeSeries {
 	}
 	labels := prometheus.Labels{"route": route.Name}
 	s := &routeSeries{
-		requests:       m.requests.MustCurryWith(labels),
-		quotaDenials:   m.quotaDenials.MustCurryWith(labels),
-		cost:           m.cost.With(labels),
-		tokens:         m.tokens.With(labels),
-		fallbackLeases: m.fallbackLeases.With(labels),
-		wait:           m.wait.With(labels),
-		hold:           m.hold.With(labels),
-		held:           m.held.With(labels),
-		fallback:       m.fallback.With(labels),
+		requests:        m.requests.MustCurryWith(labels),
+		quotaDenials:    m.quotaDenials.MustCurryWith(labels),
+		cost:            m.cost.With(labels),
+		tokens:          m.tokens.With(labels),
+		estimatedTokens: m.estimatedTokens.With(labels),
+		estimatedCost:   m.estimatedCost.With(labels),
+		fallbackLeases:  m.fallbackLeases.With(labels),
+		wait:            m.wait.With(labels),
+		hold:            m.hold.With(labels),
+		held:            m.held.With(labels),
+		fallback:        m.fallback.With(labels),
 	}
 	for _, outcome := range commonOutcomes {
 		s.requests.WithLabelValues(outcome)
@@ -242,6 +253,8 @@ func (s *routeSeries) record(d *telemetry.Details, e lock.Event) {
 	case lock.Settled:
 		s.tokens.Add(float64(max(e.Tokens, 0))) // a counter panics on a negative value
 		s.cost.Add(float64(max(d.Cost, 0)) / 1e6)
+		s.estimatedTokens.Add(float64(d.EstimatedTokens))
+		s.estimatedCost.Add(float64(d.EstimatedCost) / 1e6)
 	case lock.Denied:
 		if e.Reason == "rate_limit_exceeded" || e.Reason == "insufficient_quota" {
 			s.quotaDenials.WithLabelValues(d.QuotaScope).Inc()

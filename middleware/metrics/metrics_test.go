@@ -207,6 +207,30 @@ func TestCostAndDenialsByScope(t *testing.T) {
 	})
 }
 
+func TestEstimatedShareOfTokensAndCost(t *testing.T) {
+	m, locks := metrics.New(), memlock.New()
+	limits := func(*http.Request) []quota.Limit { return []quota.Limit{quota.Cost(1e9, time.Hour)} }
+	budget, err := quota.For(locks, []quota.Scope{{Name: "user", Subject: keyfuncs.Path, Limits: limits}},
+		quota.WithPrices(func(string) (quota.Price, bool) { return quota.Price{Input: 1e12, Output: 1e12}, true }),
+		quota.WithCharge(func(_ context.Context, c quota.Call) quota.Micros {
+			if c.Estimated {
+				return 2 * c.Cost
+			}
+			return c.Cost
+		}))
+	require.NoError(t, err)
+	post(t.Context(), guarded(m, locks, func(w http.ResponseWriter, r *http.Request) {
+		reservation, _ := quota.From(r.Context())
+		assert.NoError(t, reservation.Add("", quota.Usage{Input: 7}))
+		w.Header().Set("Content-Type", "text/event-stream")
+		_, _ = io.WriteString(w, `data: {"type":"message_start","message":{"usage":{"input_tokens":3}}}`+"\n\n")
+	}, middleware.WithQuota(budget)))
+	assert.Subset(t, scrape(t, m), samples{
+		"tokens_total" + route: 10, "estimated_tokens_total" + route: 3,
+		"cost_total" + route: 13, "estimated_cost_total" + route: 6,
+	})
+}
+
 func TestTokensAreTheActualUsage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := metrics.New()

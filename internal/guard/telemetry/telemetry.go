@@ -39,6 +39,9 @@ type Details struct {
 	QuotaScope string // for Denied: the scope whose limit is exceeded
 	Cost       int64  // for Settled: money used, in millionths of a currency unit
 
+	// For Settled: the share of the tokens and of Cost that comes from estimated calls.
+	EstimatedTokens, EstimatedCost int64
+
 	// Result of the handler. Both are false if it has not run, or if a denial follows.
 	Served, Panicked bool
 }

@@ -72,6 +72,9 @@ type Waiver interface {
 type Coster interface {
 	// Cost returns the amount that Settle has charged, in millionths of a currency unit.
 	Cost() int64
+
+	// Estimated returns the share of the charge that comes from estimated calls.
+	Estimated() (tokens, cost int64)
 }
 
 // A ContextRecorder is a middleware.Recorder that adds values to the handler's context. Claim is
