@@ -3,10 +3,12 @@ package quota_test
 import (
 	"context"
 	"fmt"
+	"io"
 	"log"
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"time"
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -39,4 +41,45 @@ func ExampleFor() {
 	balance, err := budget.Balance(context.Background(), quota.Account{Scope: "user", Subject: "ann"}, perUser)
 	fmt.Println(quota.Micros(balance.Used), quota.Micros(balance.Left), err)
 	// Output: 0.006 4.994 <nil>
+}
+
+func ExampleTransport() {
+	provider := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, `{"usage":{"prompt_tokens":1000,"completion_tokens":200}}`)
+	}))
+	defer provider.Close()
+
+	locks, user := memlock.New(), keyfuncs.Header("X-User")
+	limits := func(*http.Request) []quota.Limit { return []quota.Limit{quota.Tokens(50_000, time.Hour)} }
+	budget, err := quota.For(locks, []quota.Scope{{Name: "user", Subject: user, Limits: limits}},
+		quota.WithTransport(),
+		quota.WithCharge(func(_ context.Context, c quota.Call) quota.Micros {
+			fmt.Printf("%s: %d in, %d out, estimated: %t\n", c.Model, c.Usage.Input, c.Usage.Output, c.Estimated)
+			return c.Cost
+		}))
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	client := &http.Client{Transport: quota.Transport(nil)} // In a real service, give this client to the SDK.
+	chat := httplock.New(locks, user, middleware.WithQuota(budget))(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		// The request's context leads the transport to the user's budget.
+		call, err := http.NewRequestWithContext(r.Context(), http.MethodPost, provider.URL+"/v1/chat/completions",
+			strings.NewReader(`{"model":"large","messages":[{"role":"user","content":"Hi"}]}`))
+		if err != nil {
+			log.Fatal(err)
+		}
+		answer, err := client.Do(call)
+		if err != nil {
+			http.Error(w, "the model failed", http.StatusBadGateway)
+			return
+		}
+		defer answer.Body.Close()
+		_, _ = io.Copy(w, answer.Body)
+	}))
+
+	r := httptest.NewRequest(http.MethodPost, "/chat", nil)
+	r.Header.Set("X-User", "ann") // in a real service, the authenticated user
+	chat.ServeHTTP(httptest.NewRecorder(), r)
+	// Output: large: 1000 in, 200 out, estimated: false
 }
