@@ -181,7 +181,7 @@ func (f *fallbackLocker) primaryFailed() *fallbackPeriod {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	out := f.current.Load()
-	if out == nil || !out.reporting && time.Since(out.failed) > outageStale {
+	if out == nil || (!out.reporting && time.Since(out.failed) > outageStale) {
 		out = new(fallbackPeriod)
 		f.current.Store(out)
 	}

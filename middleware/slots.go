@@ -116,8 +116,15 @@ func (req *request) takeSlot() error {
 
 // confirmSlot waits for a slot if takeSlot has taken none, or if that slot was idle for too long.
 func (req *request) confirmSlot() error {
-	if need := req.slot; need == nil || need.idle != nil && need.idle.Stop() {
+	need := req.slot
+	if need == nil {
 		return nil
+	}
+	if need.idle != nil {
+		stillHeld := need.idle.Stop()
+		if stillHeld {
+			return nil
+		}
 	}
 	return req.waitForSlot()
 }

@@ -47,7 +47,8 @@ func (s *keyState) record(err error) {
 		s.reservation.Store(0)
 	case errors.Is(err, lock.ErrBusy):
 		s.lastBusy = time.Now()
-		if s.busyAttempts++; s.busyAttempts == 1 {
+		s.busyAttempts++
+		if s.busyAttempts == 1 {
 			s.firstBusy = s.lastBusy
 		}
 	}

@@ -130,8 +130,9 @@ func (lim *limiter) adapt(granted bool, took, timeout time.Duration) {
 	lim.adapting.Lock()
 	defer lim.adapting.Unlock()
 	if !granted && took >= timeout {
-		for ; lim.withheld < cap(lim.slots)-minInFlight; lim.withheld++ {
+		for lim.withheld < cap(lim.slots)-minInFlight {
 			lim.occupy()
+			lim.withheld++
 		}
 	} else if granted && lim.withheld > 0 && (took < timeout/4 || time.Since(lim.raised) > timeout) {
 		lim.withheld, lim.raised = lim.withheld-1, time.Now()

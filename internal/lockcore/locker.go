@@ -251,7 +251,10 @@ func (b Backoff) ReservationTTL(c Claim) time.Duration {
 // ticket returns 0 until the contender's process has waited long enough.
 func (c *caller) ticket() Ticket {
 	s := c.state
-	if s.busyAttempts == 0 || s.reservation.Load() == 0 && time.Since(s.firstBusy) < min(c.options.Wait/4, maxUnreservedWait) {
+	if s.busyAttempts == 0 {
+		return 0
+	}
+	if s.reservation.Load() == 0 && time.Since(s.firstBusy) < min(c.options.Wait/4, maxUnreservedWait) {
 		return 0
 	}
 	return Ticket(s.firstBusy.UnixMicro())
@@ -260,7 +263,10 @@ func (c *caller) ticket() Ticket {
 // unreserve ends the reservation if c was the last caller in the key's queue.
 func (l *Locker) unreserve(ctx context.Context, c *caller) {
 	fair, ok := l.backend.(FairBackend)
-	if head, waiting := l.queue.Head(c.key); !ok || waiting && head.state == c.state {
+	if !ok {
+		return
+	}
+	if head, waiting := l.queue.Head(c.key); waiting && head.state == c.state {
 		return
 	}
 	if ticket := Ticket(c.state.reservation.Swap(0)); ticket != 0 {

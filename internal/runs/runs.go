@@ -132,7 +132,7 @@ type Mark struct {
 
 // After reports whether m is after other. It compares the positions first.
 func (m Mark) After(other Mark) bool {
-	return m.Position > other.Position || m.Position == other.Position && m.Offset > other.Offset
+	return m.Position > other.Position || (m.Position == other.Position && m.Offset > other.Offset)
 }
 
 // PageSize is the number of bytes at which a store ends a [Page].

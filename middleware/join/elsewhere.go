@@ -126,7 +126,8 @@ func (s *source) receive() {
 	go s.stay(ctx)
 	for {
 		for _, e := range entries {
-			if s.number++; e.Number != s.number {
+			s.number++
+			if e.Number != s.number {
 				s.end(middleware.ErrNotShared, nil)
 				guard.Reporter(ctx).ReportInBackground(entriesMissing, nil)
 				return
@@ -163,7 +164,7 @@ func (s *source) receive() {
 // followers join that request.
 func (s *source) dead() bool {
 	silent := time.Since(s.heard)
-	return silent > s.silence || silent > s.silence/3 && s.unheard.Load()
+	return silent > s.silence || (silent > s.silence/3 && s.unheard.Load())
 }
 
 // take applies a frame to the transcript, and reports whether the frame was the last one.

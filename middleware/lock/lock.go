@@ -123,7 +123,8 @@ func (o Options) WithDefaults() Options {
 // WaitUntil returns o with Wait set to the time until deadline, or to 0 if less than a
 // millisecond remains.
 func (o Options) WaitUntil(deadline time.Time) Options {
-	if o.Wait = time.Until(deadline); o.Wait < time.Millisecond {
+	o.Wait = time.Until(deadline)
+	if o.Wait < time.Millisecond {
 		o.Wait = 0
 	}
 	return o

@@ -251,7 +251,7 @@ func (b *Budget) reserve(ctx context.Context, p *plan, env guard.Env) (*Reservat
 		return nil, context.Cause(ctx)
 	}
 	id, err := p.try(ctx, b.store)
-	for env.Wait.Again(ctx, outage.Reserve, err) || errors.Is(err, ErrExceeded) && env.Wait.AfterContention(ctx) {
+	for env.Wait.Again(ctx, outage.Reserve, err) || (errors.Is(err, ErrExceeded) && env.Wait.AfterContention(ctx)) {
 		id, err = p.try(ctx, b.store)
 	}
 	switch {

@@ -140,7 +140,8 @@ func (a *appender) append(ctx context.Context, u runs.Update) error {
 	if err != nil {
 		return err
 	}
-	if a.opened.Store(true); read {
+	a.opened.Store(true)
+	if read {
 		a.clients.recordRead()
 	}
 	return nil
@@ -305,7 +306,8 @@ func (q *queue) take() (b batch) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	b.After, b.Archive = q.entries, q.takeSegments()
-	if b.body = len(b.Archive) > 0; b.body {
+	b.body = len(b.Archive) > 0
+	if b.body {
 		b.Entries = append(b.Entries, checkpoint{q.entries + 1, q.archived, q.head}.encode())
 	} else if q.entries == 0 && q.head != "" {
 		b.Entries = append(b.Entries, string(q.head))
@@ -315,7 +317,8 @@ func (q *queue) take() (b batch) {
 		b.Entries = append(b.Entries, string(frames.Body)+string(open[0].Data[q.taken:]))
 		b.body, q.taken = true, open[0].Size
 	}
-	if b.final = !b.more && q.last != ""; b.final {
+	b.final = !b.more && q.last != ""
+	if b.final {
 		b.Entries = append(b.Entries, string(q.last))
 	}
 	q.entries += uint64(len(b.Entries))

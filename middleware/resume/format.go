@@ -106,13 +106,15 @@ func (r *reader) readSegment(ctx context.Context, emit func(sse.Event)) error {
 		if err != nil {
 			return err
 		}
-		if a.fetched = page.Entries; len(a.fetched) == 0 {
+		a.fetched = page.Entries
+		if len(a.fetched) == 0 {
 			r.end = errLost
 			return nil
 		}
 	}
 	r.end = r.decodeSegment(a.fetched[0], emit)
-	if a.fetched = a.fetched[1:]; !r.inArchive() {
+	a.fetched = a.fetched[1:]
+	if !r.inArchive() {
 		a.fetched = nil // Newer segments overlap the entries after the checkpoint.
 	}
 	return nil

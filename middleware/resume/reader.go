@@ -165,7 +165,7 @@ func findOwnID(ctx context.Context, r *reader, wanted string) (eventID, error) {
 			found.position, matches = r.position, matches+1
 		}
 	}
-	for start := time.Now(); r.end == nil && (!r.caughtUp || matches == 0 && time.Since(start) < maxLag); {
+	for start := time.Now(); r.end == nil && (!r.caughtUp || (matches == 0 && time.Since(start) < maxLag)); {
 		if err := r.read(ctx, compare); err != nil {
 			return eventID{}, err
 		}
@@ -236,7 +236,7 @@ func (resp *response) copy(ctx context.Context) error {
 		return errGone
 	}
 	for log.end == nil {
-		if resp.hasEvents || log.caughtUp && log.head != nil {
+		if resp.hasEvents || (log.caughtUp && log.head != nil) {
 			if err := resp.send(); err != nil || resp.headOnly {
 				return err
 			}

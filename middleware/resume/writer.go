@@ -321,7 +321,8 @@ func (n *numbering) decide(b []byte, api *modelapi.API) []byte {
 		n.policy = idsOn
 		return b
 	}
-	if n.policy = idsOff; n.droppedLine { // Google's JavaScript client skips an event that starts with a comment.
+	n.policy = idsOff
+	if n.droppedLine { // Google's JavaScript client skips an event that starts with a comment.
 		return append(b, '\n')
 	}
 	return b

@@ -299,7 +299,8 @@ func (s *socket) Read(p []byte) (int, error) {
 		s.awaitWatches()
 	}
 	// After a pause of the process, buffered data can arrive before the deadline fires.
-	if s.lastRead = time.Now(); s.lastRead.After(deadline) {
+	s.lastRead = time.Now()
+	if s.lastRead.After(deadline) {
 		return 0, os.ErrDeadlineExceeded
 	}
 	return n, err

@@ -87,7 +87,7 @@ func (t *Tracker) recordFailure(stage Stage) time.Duration {
 	if old := t.outages[stage].Load(); old != nil {
 		// If the failures stopped before the requests gave up, the store had returned.
 		gaveUp, gap := old.last.Sub(old.first) >= t.Limit, now.Sub(old.last)
-		if gap <= Aftermath+maxCallTime || gaveUp && gap <= forgetAfter {
+		if gap <= Aftermath+maxCallTime || (gaveUp && gap <= forgetAfter) {
 			current.first = old.first
 		}
 	}

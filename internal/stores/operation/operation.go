@@ -97,10 +97,12 @@ func (c *Claim) take(ctx context.Context, wanted records.Claim) (*records.Record
 	if err != nil || found == nil {
 		return nil, err
 	}
-	if c.Abandoned, err = c.Ledger.abandoned(ctx, c.ID, found.Fence, c.Fence, c.Keep); err != nil {
+	c.Abandoned, err = c.Ledger.abandoned(ctx, c.ID, found.Fence, c.Fence, c.Keep)
+	if err != nil {
 		return nil, err
 	}
-	if wanted.Over = c.Abandoned && c.Repeatable; wanted.Over {
+	wanted.Over = c.Abandoned && c.Repeatable
+	if wanted.Over {
 		c.Abandoned = false
 		return c.Ledger.Store.Claim(ctx, c.ID, wanted)
 	}

@@ -93,7 +93,8 @@ func (q *Queue) push(w *Write) error {
 func (q *Queue) Backlogged() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return q.writes >= maxWrites/4 || q.bytes >= maxBytes/4 && time.Since(q.lastRefusal) > refusalEffect
+	tooManyBytes := q.bytes >= maxBytes/4 && time.Since(q.lastRefusal) > refusalEffect
+	return q.writes >= maxWrites/4 || tooManyBytes
 }
 
 // RecordFailure records that a call to the store has failed.

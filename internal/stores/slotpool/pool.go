@@ -281,10 +281,12 @@ func (m *memory) add(t *Ticket) {
 		t.reject(errQueueFull)
 		return
 	}
-	if owner.waiting = append(owner.waiting, t); len(owner.waiting) == 1 {
+	owner.waiting = append(owner.waiting, t)
+	if len(owner.waiting) == 1 {
 		m.rotation = append(m.rotation, owner)
 	}
-	if m.grant(); !t.holds() {
+	m.grant()
+	if !t.holds() {
 		base.TrySend(t.queued, struct{}{})
 	}
 }
@@ -295,8 +297,11 @@ func (m *memory) remove(t *Ticket) {
 		m.held--
 		owner.held--
 		m.grant()
-	} else if owner.waiting = without(owner.waiting, t); len(owner.waiting) == 0 {
-		m.rotation = without(m.rotation, owner)
+	} else {
+		owner.waiting = without(owner.waiting, t)
+		if len(owner.waiting) == 0 {
+			m.rotation = without(m.rotation, owner)
+		}
 	}
 	if owner.held == 0 && len(owner.waiting) == 0 {
 		delete(m.tenants, t.tenant)
@@ -316,7 +321,8 @@ func (m *memory) grant() {
 		m.held++
 		next.held++
 		m.rotation = slices.Delete(m.rotation, i, i+1)
-		if next.waiting = slices.Delete(next.waiting, 0, 1); len(next.waiting) > 0 {
+		next.waiting = slices.Delete(next.waiting, 0, 1)
+		if len(next.waiting) > 0 {
 			m.rotation = append(m.rotation, next)
 		}
 	}

@@ -128,7 +128,8 @@ func (s *session) nextUpdate() Update {
 	if now.Before(s.validUntil) {
 		u.Acked = s.acked
 	}
-	if u.Reset = !s.inSync || u.Acked == 0; u.Reset {
+	u.Reset = !s.inSync || u.Acked == 0
+	if u.Reset {
 		s.unsent, s.leaves = nil, nil
 		for _, id := range slices.Sorted(maps.Keys(s.tickets)) {
 			if t := s.tickets[id]; t.holds() {
@@ -163,13 +164,15 @@ func takeBatch[T any](list *[]T) (batch []T) {
 // apply passes the result of u to the tickets, and returns the error that the waiting tickets got.
 func (s *session) apply(u Update, sent, validUntil time.Time, reply Reply, err error) error {
 	// A Reset is stale only if the Store has already removed its entries again.
-	if err == nil && (time.Now().After(validUntil) || u.Reset && reply.Stale) {
+	removed := u.Reset && reply.Stale
+	if err == nil && (removed || time.Now().After(validUntil)) {
 		err = errTooSlow
 	}
 	if err != nil {
 		s.rejectWaiting(err)
 	}
-	if s.inSync = err == nil && !reply.Stale; !s.inSync {
+	s.inSync = err == nil && !reply.Stale
+	if !s.inSync {
 		return err
 	}
 	s.acked, s.ackedAt, s.validUntil = u.Seq, sent, validUntil

@@ -69,7 +69,8 @@ func (ls *lease) contend(ctx context.Context) (err error) {
 		if r.code == granted && !ls.longEnough(r.until) {
 			// Another acquire finds the token's own lock and resets the TTL. After a local
 			// hand-off it would return the first holder's fence, so that needs a new token.
-			if r.code = noResult; ls.handoffs > 0 {
+			r.code = noResult
+			if ls.handoffs > 0 {
 				ls.replaceToken()
 			}
 		}
@@ -387,5 +388,5 @@ func (ls *lease) interruptLocalHead() {
 
 // mustInterrupt reports whether ls, or a call behind it, interrupts the holder.
 func (ls *lease) mustInterrupt() bool {
-	return ls.interrupts() || ls.locker.isQuorum && ls.turn.AnyBehind((*lease).interrupts)
+	return ls.interrupts() || (ls.locker.isQuorum && ls.turn.AnyBehind((*lease).interrupts))
 }

@@ -116,7 +116,7 @@ func (ls *lease) hold(ctx context.Context, grant acquireResult) error {
 		l.directHolders.Store(ls.Key(), ls)
 	}
 	// An interrupt can arrive between the grant and this point.
-	if ls.messages.Interrupted.Load() || l.isQuorum && ls.turn.AnyBehind(ls.isInterruptedBy) {
+	if ls.messages.Interrupted.Load() || (l.isQuorum && ls.turn.AnyBehind(ls.isInterruptedBy)) {
 		l.renewals.Interrupt(ls)
 	}
 	if scheduled && ctx.Err() == nil {
@@ -170,7 +170,7 @@ func (ls *lease) tombstone() time.Duration { return max(ls.TTL, ls.locker.env.Ti
 
 // tombstoneIfNeeded returns 0 if every command that could take the lock got its reply.
 func (ls *lease) tombstoneIfNeeded() time.Duration {
-	if ls.uncertain || ls.members != nil && ls.members.inFlight.Load() != 0 {
+	if ls.uncertain || (ls.members != nil && ls.members.inFlight.Load() != 0) {
 		return ls.tombstone()
 	}
 	return 0

@@ -171,13 +171,15 @@ func (q *quorumBackend) poll(ctx context.Context, maxWait time.Duration, b ballo
 func parseStatusVote(v *vote) { v.status = parseStatus(v.Reply) }
 
 func parseReleaseVote(v *vote) {
-	if v.status = parseStatus(v.Reply); v.Uncertain {
+	v.status = parseStatus(v.Reply)
+	if v.Uncertain {
 		v.status = renew.Owned // the attempt without a reply has freed the lock
 	}
 }
 
 func parseAcquireVote(v *vote) {
-	if v.acquire = parseAcquire(v.Reply, v.Sent); v.acquire.code == granted {
+	v.acquire = parseAcquire(v.Reply, v.Sent)
+	if v.acquire.code == granted {
 		v.status = renew.Owned
 	} else if v.acquire.code != noResult {
 		v.status = renew.Taken

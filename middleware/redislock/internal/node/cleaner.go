@@ -101,7 +101,8 @@ func (cl *cleaner) nextBatch(failed []cleanup) (batch []cleanup) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	cl.pending = append(cl.pending, failed...)
-	if len(cl.pending) == 0 || !cl.closedAt.IsZero() && time.Since(cl.closedAt) > cl.server.env.Timeouts.Step {
+	outOfTime := !cl.closedAt.IsZero() && time.Since(cl.closedAt) > cl.server.env.Timeouts.Step
+	if len(cl.pending) == 0 || outOfTime {
 		cl.pending, cl.running = nil, false
 		return nil
 	}

@@ -209,7 +209,7 @@ func (s quorumStore) claim(ctx context.Context, id records.ID, fence uint64, bui
 	switch newest, err := newestRecord(replies); {
 	case err != nil:
 		return nil, false, err
-	case claimed && (newest == nil || newest.Fence != 0 && newest.Fence < fence):
+	case claimed && (newest == nil || (newest.Fence != 0 && newest.Fence < fence)):
 		return nil, false, nil
 	case newest == nil:
 		return nil, true, errDropped

@@ -172,7 +172,8 @@ func (s *Scheduler[L]) dispatch(now time.Time) (lost []L, idle time.Duration, cl
 		}
 		// A lease that is almost due joins the round trip of one that is due.
 		wait := st.Due.Sub(now)
-		if joins := len(servers) > 0 && wait < st.TTL/100; st.pending() || wait > 0 && !joins {
+		joins := len(servers) > 0 && wait < st.TTL/100
+		if st.pending() || (wait > 0 && !joins) {
 			idle = wait
 			break
 		}
@@ -327,7 +328,8 @@ func (s *Scheduler[L]) unschedule(st *State) {
 }
 
 func (s *Scheduler[L]) reschedule(st *State, due time.Time) {
-	if st.Due = due; due.After(st.Until) {
+	st.Due = due
+	if due.After(st.Until) {
 		st.Due = st.Until
 	}
 	heap.Fix(&s.leases, st.dueIndex-1)

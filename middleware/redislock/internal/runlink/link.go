@@ -150,7 +150,8 @@ func (s *stream) do(ctx context.Context, timeout time.Duration, send func(contex
 	ctx, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
 	if s.server == nil {
-		if s.server, err = s.router.Locate(ctx, s.key); err != nil {
+		s.server, err = s.router.Locate(ctx, s.key)
+		if err != nil {
 			return err
 		}
 	}
@@ -165,7 +166,7 @@ func (s *stream) do(ctx context.Context, timeout time.Duration, send func(contex
 			s.server.WarnOnce("streams", fmt.Errorf("streams: %w: equal requests in different processes cannot share a response; allow XADD, XREAD and PUBLISH", err))
 		}
 		s.server.CheckFailover(err)
-		if retried && !wire.IsRedirect(err) || ctx.Err() != nil {
+		if (retried && !wire.IsRedirect(err)) || ctx.Err() != nil {
 			if wire.IsUnreachable(err) || wire.IsLocal(err) { // the backlog after a stall fills the pool
 				return wire.Unavailable(err)
 			}
