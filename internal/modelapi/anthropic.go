@@ -48,17 +48,60 @@ func anthropicSource(v value, children members) content {
 
 // An anthropicEvent is a stream event or a whole body.
 type anthropicEvent struct {
-	hasBlocks bool // the message has a list of content blocks
-	canBeLast bool // the block that starts can end the message
-	output    content
-	usage     usage
+	hasBlocks  bool // the message has a list of content blocks
+	canBeLast  bool // the block that starts can end the message
+	output     content
+	usage      usage
+	iterations *iterations // nil unless the usage lists them
+}
 
-	// usage.iterations lists the model calls of one message. The top-level counts omit some of
-	// them, such as compactions and the calls of an advisor.
-	iteration, iterations usage   // current element, and sum of the elements
-	listsMessage          bool    // the elements include the top-level counts
-	model                 string  // model of the current element
-	named                 []Share // elements that name their model
+// iterations are the model calls of one message. The top-level counts omit some of them, such as
+// compactions and the calls of an advisor.
+type iterations struct {
+	current, sum usage
+	model        string  // model of the current element
+	listsMessage bool    // the elements include the top-level counts
+	named        []Share // elements that name their model
+}
+
+// collect receives the values of an element. name is the path inside that element.
+func (it *iterations) collect(name []byte, v value) {
+	switch string(name) {
+	case ".type":
+		it.listsMessage = it.listsMessage || v.is("message") || v.is("fallback_message")
+	case ".model":
+		if v.hasText() {
+			it.model = string(v.Text)
+		}
+	case "":
+		u := &it.current
+		it.add(u)
+		if it.model != "" {
+			s := Share{Model: it.model, Usage: Usage{u.input.n, u.cacheRead.n, u.cacheWrite.n, u.output.n}}
+			s.Details[CacheWrite1h] = u.details[CacheWrite1h].n
+			it.named = addShare(it.named, s)
+		}
+		it.current, it.model = usage{}, ""
+	default:
+		it.current.readAnthropic(name[len("."):], v)
+	}
+}
+
+func (it *iterations) add(u *usage) {
+	it.sum.input.add(u.input)
+	it.sum.cacheRead.add(u.cacheRead)
+	it.sum.cacheWrite.add(u.cacheWrite)
+	it.sum.output.add(u.output)
+	it.sum.details[CacheWrite1h].add(u.details[CacheWrite1h])
+}
+
+// total returns the usage of the message, whose top-level counts are top.
+func (it *iterations) total(top *usage) usage {
+	if !it.listsMessage {
+		it.add(top)
+	}
+	it.sum.details[Searches] = top.details[Searches]
+	return it.sum
 }
 
 func (e *anthropicEvent) reset() { *e = anthropicEvent{} }
@@ -77,35 +120,16 @@ func (e *anthropicEvent) collect(v value, h *hints) {
 		e.canBeLast = v.is("text") || v.is("tool_use")
 	case ".content_block.text", ".content_block.name", ".delta":
 		e.output.add(v.content)
-	case ".usage.iterations.#.type":
-		e.listsMessage = e.listsMessage || v.is("message") || v.is("fallback_message")
-	case ".usage.iterations.#.model":
-		if v.hasText() {
-			e.model = string(v.Text)
-		}
-	case ".usage.iterations.#":
-		e.addIteration(&e.iteration)
-		if u := &e.iteration; e.model != "" {
-			s := Share{Model: e.model, Usage: Usage{u.input.n, u.cacheRead.n, u.cacheWrite.n, u.output.n}}
-			s.Details[CacheWrite1h] = u.details[CacheWrite1h].n
-			e.named = addShare(e.named, s)
-		}
-		e.iteration, e.model = usage{}, ""
 	default:
-		if name, ok := cutPath(path, ".usage.iterations.#."); ok {
-			e.iteration.readAnthropic(name, v)
+		if name, ok := cutPath(path, ".usage.iterations.#"); ok {
+			if e.iterations == nil {
+				e.iterations = new(iterations)
+			}
+			e.iterations.collect(name, v)
 		} else if name, ok := cutPath(path, ".usage."); ok {
 			e.usage.readAnthropic(name, v)
 		}
 	}
-}
-
-func (e *anthropicEvent) addIteration(u *usage) {
-	e.iterations.input.add(u.input)
-	e.iterations.cacheRead.add(u.cacheRead)
-	e.iterations.cacheWrite.add(u.cacheWrite)
-	e.iterations.output.add(u.output)
-	e.iterations.details[CacheWrite1h].add(u.details[CacheWrite1h])
 }
 
 func (u *usage) readAnthropic(name []byte, v value) {
@@ -146,20 +170,17 @@ func (e *anthropicEvent) apply(env *envelope, p *progress) bool {
 		return false
 	}
 	p.addOutput(e.output)
-	if e.usage.isZero() && e.iterations.isZero() {
-		return true
+	if e.iterations != nil {
+		e.usage = e.iterations.total(&e.usage)
+		if e.iterations.named != nil {
+			p.named = e.iterations.named
+		}
 	}
-	if !e.listsMessage {
-		e.addIteration(&e.usage)
-	}
-	if e.named != nil {
-		p.named = e.named
-	}
-	e.iterations.cacheIsExtra, e.iterations.details[Searches] = true, e.usage.details[Searches]
+	e.usage.cacheIsExtra = true
 	if string(env.eventType) == "message_start" {
-		p.reportSoFar(&e.iterations)
+		p.reportSoFar(&e.usage)
 	} else {
-		p.report(&e.iterations)
+		p.report(&e.usage)
 	}
 	return true
 }

@@ -112,6 +112,9 @@ func (d *decoder) Visit(scanned *jsonscan.Value) {
 	if v.Depth <= 1 {
 		d.envelope.collect(v)
 	}
+	if v.Depth == 0 {
+		return // No reader needs the event as a whole.
+	}
 	if string(v.Path) == ".model" {
 		d.readModel(v)
 	}

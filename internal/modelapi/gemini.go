@@ -61,7 +61,11 @@ type geminiEvent struct {
 	modalities       detailList
 }
 
-func (e *geminiEvent) reset() { *e = geminiEvent{candidates: e.candidates.emptied()} }
+func (e *geminiEvent) reset() {
+	candidates := e.candidates.emptied()
+	*e = geminiEvent{}
+	e.candidates = candidates
+}
 
 func (e *geminiEvent) collect(v value, h *hints) {
 	switch string(v.Path) {

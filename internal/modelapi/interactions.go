@@ -68,7 +68,9 @@ type interactionEvent struct {
 }
 
 func (e *interactionEvent) reset() {
-	*e = interactionEvent{eventType: e.eventType[:0], id: e.id[:0], status: e.status[:0]}
+	eventType, id, status := e.eventType[:0], e.id[:0], e.status[:0]
+	*e = interactionEvent{}
+	e.eventType, e.id, e.status = eventType, id, status
 }
 
 func (e *interactionEvent) collect(v value, h *hints) {

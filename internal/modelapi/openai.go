@@ -89,7 +89,11 @@ type chatEvent struct {
 	usage      usage
 }
 
-func (e *chatEvent) reset() { *e = chatEvent{id: e.id[:0], choices: e.choices.emptied()} }
+func (e *chatEvent) reset() {
+	id, choices := e.id[:0], e.choices.emptied()
+	*e = chatEvent{}
+	e.id, e.choices = id, choices
+}
 
 func (e *chatEvent) collect(v value, _ *hints) {
 	switch string(v.Path) {

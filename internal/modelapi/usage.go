@@ -224,7 +224,15 @@ func cutPath(path []byte, prefix string) (rest []byte, found bool) {
 	return path[len(prefix):], true
 }
 
-func (u *usage) isZero() bool { return *u == usage{} }
+// isZero reports whether no count was reported. It runs for every event, and is faster than ==.
+func (u *usage) isZero() bool {
+	reported := u.input.reported || u.toolInput.reported || u.cacheRead.reported || u.cacheWrite.reported ||
+		u.output.reported || u.reasoning.reported || u.total.reported
+	for i := range u.details {
+		reported = reported || u.details[i].reported
+	}
+	return !reported
+}
 
 // update merges the usage of a later event.
 func (u *usage) update(later *usage) {

@@ -110,6 +110,12 @@ func (s *Scanner) Scan(p []byte, v Visitor) {
 			s.readLiteral(p[0])
 		case wantName:
 			n = s.readName(p)
+		case wantValue:
+			if p[0] == '"' { // the most frequent value
+				s.state, s.scalar = inString, scalar{kind: String, start: s.offset}
+			} else {
+				s.readStructure(p[0])
+			}
 		default:
 			s.readStructure(p[0])
 		}
@@ -183,8 +189,6 @@ func (s *Scanner) beginValue(c byte) {
 		s.push(Object, wantName)
 	case '[':
 		s.push(Array, wantValue)
-	case '"':
-		s.state, s.scalar.kind = inString, String
 	case 'n':
 		s.state, s.scalar.kind, s.scalar.rest = inLiteral, Null, "ull"
 	case 't':

@@ -76,6 +76,9 @@ func (p *Parser) Next(in []byte) Token {
 		t := p.readValue(in[len(dataPrefix):min(len(in), maxToken)])
 		t.Len += len(dataPrefix)
 		return t
+	case p.state == inName && p.nameLen == 0 && in[0] == '\n':
+		// Fast path: the empty line that ends an event.
+		return Token{Kind: p.endLine('\n', true), Len: 1}
 	case p.state == inName:
 		return p.readName(in)
 	default:
