@@ -122,14 +122,10 @@ func (q Request) Model(r *http.Request) (name string, ok bool) {
 // ShortModel returns the model in one of Google's resource names, such as "models/gemini-2.5-pro"
 // or "projects/p/locations/l/publishers/google/models/gemini-2.5-pro". Any other name stays as it is.
 func ShortModel(name string) string {
-	parent, short := path.Split(name)
-	if parent == "models/" || googlePublisher.MatchString(parent) {
-		return short
-	}
-	return name
+	return name[len(googleParent.FindString(name)):]
 }
 
-var googlePublisher = regexp.MustCompile(`^(projects/[^/]+/locations/[^/]+/)?publishers/[^/]+/models/$`)
+var googleParent = regexp.MustCompile(`^((projects/[^/]+/locations/[^/]+/)?publishers/[^/]+/)?models/`)
 
 // BedrockModel returns the model of a call such as POST /model/{model}/invoke, or "".
 func BedrockModel(r *http.Request) string {

@@ -121,7 +121,8 @@ func (b *Budget) chosenModel(r *http.Request) string {
 
 // setModel sets the model and its price. Only a cost limit requires a price.
 func (p *plan) setModel(model string, unambiguous bool) (err error) {
-	if short := modelapi.ShortModel(model); short != model && !p.budget.hasPrice(model) && p.budget.hasPrice(short) {
+	short := modelapi.ShortModel(model)
+	if short != model && short != "" && !p.budget.hasPrice(model) && p.budget.hasPrice(short) {
 		model = short
 	}
 	p.model = model
