@@ -15,7 +15,7 @@ type progress struct {
 	finished    map[int64]bool // by the index of the choice
 	usageOnly   bool           // the last event was the chunk that include_usage adds
 	endsInUsage bool           // the last event reported tokens
-	usageEnded bool // the event with the final usage has arrived, although the end marker has not
+	usageEnded  bool           // the event with the final usage has arrived, although the end marker has not
 	inLastPart  bool           // the current part of the output can be the last one
 	paused      bool           // such a part has ended, and no other has started
 }

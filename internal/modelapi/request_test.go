@@ -85,6 +85,9 @@ func TestReadRequest(t *testing.T) {
 		{"gemini", `{"systemInstruction":{"parts":[{"text":"1234"}]},"contents":[{"parts":[{"functionResponse":{"name":"f","response":{"a":1}}}]}],"generationConfig":{"candidateCount":2}}`, R{Prompt: 3, Answers: 2}},
 		{"gemini in snake case", `{"contents":{"parts":{"inline_data":{"data":"AAAA"}}},"generation_config":{"max_output_tokens":9}}`, R{Prompt: image, Completion: 9, Limited: true}},
 
+		{"interactions, one part", `{"input":{"type":"text","text":"12345678"},"system_instruction":"1234"}`, R{Prompt: 3}},
+		{"interactions, result", `{"input":[{"type":"function_result","result":{"a":1234567890}}]}`, R{Prompt: 4 + image}},
+
 		{"byte order mark", "\ufeff" + `{"input":"12345678"}`, R{Prompt: 2}},
 		{"embeddings", `{"model":"text-embedding-3-small","input":"12345678"}`, R{Prompt: 2, Limited: true}},
 		{"embeddings, texts", `{"model":"bge-m3","input":["1234","5678"]}`, R{Prompt: 2, Limited: true}},

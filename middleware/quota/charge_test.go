@@ -293,6 +293,7 @@ func TestStoredResponseIsChargedOnce(t *testing.T) {
 	const response = `{"id":"resp_1","object":"response","status":"completed","usage":{"total_tokens":900}}`
 	whole := writes("application/json", response)
 	completion := writes("application/json", `{"id":"c1","object":"chat.completion","usage":{"total_tokens":900}}`)
+	interaction := writes("application/json", `{"id":"i1","object":"interaction","status":"completed","usage":{"total_tokens":900}}`)
 	for _, tt := range []struct {
 		method, path string
 		handler      http.HandlerFunc
@@ -304,6 +305,10 @@ func TestStoredResponseIsChargedOnce(t *testing.T) {
 		{http.MethodGet, "/answers/resp_1", whole, 0},
 		{http.MethodPost, "/v1/responses/resp_1/cancel", whole, 0},
 		{http.MethodGet, "/v1/chat/completions/c1", completion, 0},
+		{http.MethodGet, "/v1/interactions/i1", interaction, 0},
+		{http.MethodGet, "/v1/interactions/i1", streams(dataEvents(1, `{"event_type":"step.delta","index":0,"delta":{"type":"text","text":"hi"}}`)), 0},
+		{http.MethodPost, "/v1/interactions/i1/cancel", interaction, 0},
+		{http.MethodPost, "/v1/interactions", interaction, 900},
 		{http.MethodGet, "/ask", whole, 900},
 		{http.MethodGet, "/responses/resp_0/continue", whole, 900},
 		{http.MethodGet, "/chats/c1", completion, 900},

@@ -129,6 +129,19 @@ func TestZeroForAVisiblePartIsAMissingCount(t *testing.T) {
 	}
 }
 
+func TestAnswerOfOnlyThoughtsIsExact(t *testing.T) {
+	for _, response := range []string{
+		stream(`{"candidates":[{"content":{"parts":[{"text":"Well.","thought":true}]},"finishReason":"MAX_TOKENS"}],` +
+			`"usageMetadata":{"promptTokenCount":4,"thoughtsTokenCount":5,"totalTokenCount":9}}`),
+		stream(`{"event_type":"step.delta","index":0,"delta":{"content":{"text":"Well."},"type":"thought_summary"}}`,
+			`{"event_type":"interaction.completed","interaction":{"usage":{"total_input_tokens":4,"total_output_tokens":0,"total_thought_tokens":5}}}`),
+	} {
+		r := exchange{response: response}.viaTransport(t)
+		assert.Equal(t, receipt{r.calls, 87, ""}, r, response)
+		assert.False(t, r.estimated(), response)
+	}
+}
+
 func TestOnlyAnEstimateThatCanBeFarOffWarns(t *testing.T) {
 	const (
 		history, cache, later = "quota/stored_history", "quota/cache_unknown", "quota/usage_later"

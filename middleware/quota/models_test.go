@@ -149,6 +149,7 @@ const (
 	chatUsage      = `"usage":{"prompt_tokens":60,"prompt_tokens_details":{"cached_tokens":50},"completion_tokens":40,"completion_tokens_details":{"reasoning_tokens":30},"total_tokens":100}`
 	responsesUsage = `"usage":{"input_tokens":60,"input_tokens_details":{"cached_tokens":50},"output_tokens":40,"output_tokens_details":{"reasoning_tokens":30},"total_tokens":100}`
 	anthropicInput = `"input_tokens":10,"cache_read_input_tokens":30,"cache_creation_input_tokens":20,"cache_creation":{"ephemeral_5m_input_tokens":20}`
+	stepsUsage     = `"usage":{"total_input_tokens":60,"total_cached_tokens":50,"total_output_tokens":10,"total_thought_tokens":30,"total_tokens":100}`
 	geminiUsage    = `"usageMetadata":{"promptTokenCount":60,"cachedContentTokenCount":50,"candidatesTokenCount":10,"thoughtsTokenCount":30,"totalTokenCount":100}`
 )
 
@@ -214,6 +215,22 @@ var modelAPIs = []modelAPI{{
 	media:    `{"candidates":[{"content":{"parts":[{"inlineData":{"mimeType":"image/png","data":"BASE64"}}]}}]}`,
 	failures: []string{`{"error":{"code":503,"message":"overloaded","status":"UNAVAILABLE"}}`},
 	body:     `{"candidates":[{"content":{"parts":[{"inlineData":{"data":"BASE64"}}]},"finishReason":"STOP"}],` + geminiUsage + `}`,
+}, {
+	name: "interactions", path: "/v1beta/interactions",
+	request: `{"stream":true,"generation_config":{"max_output_tokens":500},"input":[{"type":"user_input","content":[PART]}]}`,
+	text:    `{"type":"text","text":"12345678"}`,
+	photo:   `{"type":"image","mime_type":"image/jpeg","data":"BASE64"}`,
+	stream: []step{
+		{`{"interaction":{"id":"i","status":"in_progress"},"event_type":"interaction.created"}`, 2, false},
+		{`{"index":0,"delta":{"text":"12345678","type":"text"},"event_type":"step.delta"}`, 4, false},
+		{`{"index":0,"event_type":"step.stop"}`, 4, false},
+		{`{"interaction":{"id":"i","status":"completed",` + stepsUsage + `},"event_type":"interaction.completed"}`, 100, true},
+		{`[DONE]`, 100, true},
+	},
+	toolCall: `{"index":0,"delta":{"arguments":"{\"a\":1}","type":"arguments_delta"},"event_type":"step.delta"}`,
+	media:    `{"index":0,"delta":{"data":"BASE64","type":"image"},"event_type":"step.delta"}`,
+	failures: []string{`{"error":{"message":"overloaded"},"event_type":"error"}`, `{"interaction":{"status":"failed"},"event_type":"interaction.completed"}`},
+	body:     `{"object":"interaction","status":"completed","steps":[{"type":"model_output","content":[{"type":"image","data":"BASE64"}]}],` + stepsUsage + `}`,
 }}
 
 func withMedia(text string) string {

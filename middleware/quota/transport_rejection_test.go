@@ -44,6 +44,9 @@ func TestRejectedCallIsReportedToTheClient(t *testing.T) {
 	responseEnd := func(item string) string {
 		return `data: {"type":"response.output_item.done","item":{"type":"` + item + `"}}` + "\n\n" + `data: {"type":"response.completed"}` + "\n\n"
 	}
+	interactionEnd := func(status string) string {
+		return `data: {"event_type":"interaction.completed","interaction":{"status":"` + status + `"}}` + "\n\n"
+	}
 	for _, tt := range []struct {
 		name, model, before string
 		after               func(http.ResponseWriter)
@@ -66,6 +69,8 @@ func TestRejectedCallIsReportedToTheClient(t *testing.T) {
 		{"Gemini waits for a tool", "std", geminiEnd(`"functionCall":{"name":"f"}`), nothing, 200, []string{`data: {"error":{"code":429`}},
 		{"response had ended", "std", responseEnd("message"), nothing, 200, nil},
 		{"response waits for a tool", "std", responseEnd("function_call"), nothing, 200, []string{denial}},
+		{"interaction had ended", "std", interactionEnd("completed"), nothing, 200, nil},
+		{"interaction waits for a tool", "std", interactionEnd("requires_action"), nothing, 200, []string{`{"event_type":"error","error":{"code":"insufficient_quota"`}},
 		{"handler's own rejection", "std", "", func(w http.ResponseWriter) { w.WriteHeader(402) }, 402, nil},
 	} {
 		for _, nested := range []bool{false, true} {

@@ -285,6 +285,10 @@ func TestWithChargeReceivesEachCall(t *testing.T) {
 			`"usageMetadata":{"promptTokenCount":9,"candidatesTokenCount":5,"promptTokensDetails":[{"tokenCount":2,"modality":"AUDIO"}],` +
 			`"candidatesTokensDetails":[{"modality":"TEXT","tokenCount":1},{"modality":"IMAGE","tokenCount":4}]}}`),
 			[]quota.Call{{AnsweredBy: "g", Usage: quota.Usage{Input: 9, Output: 5}, Cost: 102, AudioInput: 2, ImageOutput: 4, Searches: 1}}},
+		"Interactions": {streams(dataEvents(1, `{"event_type":"interaction.completed","interaction":{"model":"i","usage":{"total_input_tokens":6,`+
+			`"total_tool_use_tokens":3,"total_output_tokens":4,"total_thought_tokens":1,"input_tokens_by_modality":[{"modality":"audio","tokens":2}],`+
+			`"output_tokens_by_modality":[{"tokens":4,"modality":"image"}],"grounding_tool_count":[{"type":"google_search","count":3}]}}}`)),
+			[]quota.Call{{AnsweredBy: "i", Usage: quota.Usage{Input: 9, Output: 5}, Cost: 102, AudioInput: 2, ImageOutput: 4, Searches: 3}}},
 	} {
 		for i := range tt.want {
 			tt.want[i].Model = "std"

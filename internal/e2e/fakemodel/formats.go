@@ -41,7 +41,7 @@ const (
 )
 
 // Formats lists all formats.
-var Formats = []*Format{Chat, Responses, Anthropic, Gemini, Vercel, Ollama, Custom}
+var Formats = []*Format{Chat, Responses, Anthropic, Gemini, Interactions, Vercel, Ollama, Custom}
 
 // Chat is OpenAI's Chat Completions API.
 var Chat = &Format{
@@ -86,6 +86,19 @@ var Gemini = &Format{
 	Head:    events(`{"candidates":[{"content":{"role":"model","parts":[{"text":"` + FirstText + `"}]}}]}`),
 	tail: events(`{"candidates":[{"content":{"role":"model","parts":[{"text":"` + LastText + `"}]},"finishReason":"STOP"}],` +
 		`"usageMetadata":{"promptTokenCount":4000,"candidatesTokenCount":1000,"totalTokenCount":5000}}`),
+}
+
+// Interactions is Google's Interactions API.
+var Interactions = &Format{
+	Name: "interactions", ContentType: eventStream, Tokens: 5000, HeadTokens: 12,
+	Request: `{"model":"gemini","stream":true,"input":"Tell me."}`,
+	Head: events(
+		`{"event_type":"interaction.created","interaction":{"id":"i","status":"in_progress"}}`,
+		`{"event_type":"step.delta","index":0,"delta":{"type":"text","text":"`+FirstText+`"}}`),
+	tail: events(
+		`{"event_type":"step.delta","index":0,"delta":{"type":"text","text":"`+LastText+`"}}`,
+		`{"event_type":"interaction.completed","interaction":{"id":"i","status":"completed","usage":{"total_input_tokens":4000,"total_output_tokens":1000,"total_tokens":5000}}}`,
+		"[DONE]"),
 }
 
 // Vercel is the UI message stream of the npm package ai. It reports no usage.
