@@ -15,7 +15,6 @@ import (
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -36,7 +35,7 @@ var limited = []struct {
 }
 
 func openBudget(t testing.TB, server *redistest.Server) *quota.Budget {
-	locks, err := redislock.New(server.Client(), redislock.WithObserver(func(context.Context, lock.Event) {}), redislock.WithTimeout(testkit.LongTimeout))
+	locks, err := redislock.New(server.Client(), redislock.WithObserver(func(context.Context, lock.Event) {}))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, locks.Close()) })
 	return quota.New(locks, func(*http.Request) (string, error) { return "u", nil }, always())

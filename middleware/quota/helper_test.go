@@ -144,7 +144,7 @@ func said(tokens string) http.HandlerFunc {
 }
 
 func openRedsync(t *testing.T, client *redis.Client) lock.Locker {
-	locks, err := redsynclock.New(client, redsynclock.WithTimeout(patience))
+	locks, err := redsynclock.New(client)
 	require.NoError(t, err)
 	t.Cleanup(func() { assert.NoError(t, locks.Close()) })
 	return locks

@@ -12,7 +12,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -153,7 +152,7 @@ func TestScopesOutlastAFullRedis(t *testing.T) {
 	setMemory := func(bytes string) {
 		assert.NoError(t, server.Client().ConfigSet(t.Context(), "maxmemory", bytes).Err())
 	}
-	locks, err := redislock.New(server.Client(), redislock.WithTimeout(testkit.LongTimeout), redislock.WithObserver(func(_ context.Context, e lock.Event) {
+	locks, err := redislock.New(server.Client(), redislock.WithObserver(func(_ context.Context, e lock.Event) {
 		if _, failed := e.(lock.BackendFailed); failed {
 			setMemory("0")
 		}

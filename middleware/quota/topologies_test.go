@@ -14,7 +14,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -115,14 +114,13 @@ func TestReplicatedUsageSurvivesASentinelFailover(t *testing.T) {
 }
 
 func TestScopesHoldAcrossPods(t *testing.T) {
-	timeout := redislock.WithTimeout(testkit.LongTimeout)
 	single, cluster, sentinel := redistest.Start(t), redistest.StartCluster(t), redistest.StartSentinel(t)
 	masters := []redis.UniversalClient{redistest.Start(t).Client(), redistest.Start(t).Client(), redistest.Start(t).Client()}
 	for name, open := range map[string]func() (*redislock.Locker, error){
-		"single":   func() (*redislock.Locker, error) { return redislock.New(single.Client(), timeout) },
-		"Cluster":  func() (*redislock.Locker, error) { return redislock.New(cluster.Client(), timeout) },
-		"Sentinel": func() (*redislock.Locker, error) { return redislock.New(sentinel.Client(), timeout) },
-		"quorum":   func() (*redislock.Locker, error) { return redislock.NewQuorum(masters, timeout) },
+		"single":   func() (*redislock.Locker, error) { return redislock.New(single.Client()) },
+		"Cluster":  func() (*redislock.Locker, error) { return redislock.New(cluster.Client()) },
+		"Sentinel": func() (*redislock.Locker, error) { return redislock.New(sentinel.Client()) },
+		"quorum":   func() (*redislock.Locker, error) { return redislock.NewQuorum(masters) },
 	} {
 		t.Run(name, func(t *testing.T) { testScopesHold(t, open) })
 	}
