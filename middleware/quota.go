@@ -26,7 +26,7 @@ import (
 // Budgets, each is charged, unless an inner guard responds without running its handler.
 func WithQuota(b Budget) Option {
 	return base.Option(required("WithQuota: the Budget", b), func(c *config) {
-		c.budgetReplaced = c.budgetReplaced || c.budget != nil && !same(c.budget, b)
+		c.budgetReplaced = c.budgetReplaced || (c.budget != nil && !same(c.budget, b))
 		c.budget = b
 	})
 }
@@ -89,7 +89,8 @@ func (req *request) planQuota() (err error) {
 		}
 		return body, err
 	})
-	if req.planned = err == nil; req.planned || base.Is[*DeniedError](err) {
+	req.planned = err == nil
+	if req.planned || base.Is[*DeniedError](err) {
 		return err
 	}
 	return denyInput(err, QuotaFailed)

@@ -27,11 +27,15 @@ func (q *requestReader) collectAnthropic(v value) {
 // mayBeAnthropic reports whether anything suggests that a request with "messages" is for the
 // Messages API. A simple body is valid in both APIs if it has max_tokens, which Anthropic requires.
 func (q *requestReader) mayBeAnthropic(r *http.Request) bool {
-	if q.anthropicOnly || pathEndsWith(r, "/v1/messages") || r != nil && r.Header.Get("Anthropic-Version") != "" {
+	hasVersion := r != nil && r.Header.Get("Anthropic-Version") != ""
+	if q.anthropicOnly || hasVersion || pathEndsWith(r, "/v1/messages") {
 		return true
 	}
-	return strings.Contains(strings.ToLower(q.model.name), "claude") ||
-		q.chat.hasMaxTokens && pathEndsWith(r, "/messages") && !strings.Contains(strings.ToLower(q.model.name), "gpt")
+	model := strings.ToLower(q.model.name)
+	if strings.Contains(model, "claude") {
+		return true
+	}
+	return q.chat.hasMaxTokens && pathEndsWith(r, "/messages") && !strings.Contains(model, "gpt")
 }
 
 // anthropicSource returns the content of the "source" of an image or document block.

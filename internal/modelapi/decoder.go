@@ -134,7 +134,11 @@ func (d *decoder) applyEvent(streamed bool) {
 	} else if !d.recognise() {
 		d.applyUnknown()
 	}
-	d.failed = d.failed || streamed && d.isError() || !streamed && d.isErrorBody()
+	if streamed {
+		d.failed = d.failed || d.isError()
+	} else {
+		d.failed = d.failed || d.isErrorBody()
+	}
 	if d.events == 0 {
 		e := &d.envelope
 		d.startsWithError = d.failed || e.namedError || (e.errorText && e.errorParts == e.members)
@@ -180,14 +184,17 @@ func (d *decoder) isError() bool {
 	if d.api != nil {
 		return e.errorObject || e.errorText || typed || e.namedError
 	}
-	return e.errorObject || e.errorText && e.members == 1 || typed && e.hasCode && d.events == 0
+	onlyText := e.errorText && e.members == 1
+	firstWithCode := typed && e.hasCode && d.events == 0
+	return e.errorObject || onlyText || firstWithCode
 }
 
 // isErrorBody reports whether a body that is not streamed has an error in place of an answer. An
 // application's result that has other members, such as a JSON-RPC response, is not such an error.
 func (d *decoder) isErrorBody() bool {
 	e := &d.envelope
-	return e.errorObject && d.events == 0 && (e.errorParts == e.members || d.api != nil && !d.hasOutput())
+	emptyAnswer := d.api != nil && !d.hasOutput()
+	return e.errorObject && d.events == 0 && (e.errorParts == e.members || emptyAnswer)
 }
 
 func (d *decoder) resetEvent() {
@@ -205,8 +212,8 @@ func (d *decoder) streamResult(truncated bool) Result {
 		r.endless = !d.done
 		return r
 	}
-	// Some providers send no finish_reason.
-	finished := (d.done || d.canEnd) && d.allFinished() || d.done && d.endsInUsage
+	choicesFinished := (d.done || d.canEnd) && d.allFinished()
+	finished := choicesFinished || (d.done && d.endsInUsage) // Some providers send no finish_reason.
 	r := d.result(!d.failed && !truncated && finished, d.done || finished || d.usageEnded)
 	r.Ending = !d.failed && (finished || d.paused)
 	return r
@@ -219,7 +226,11 @@ func (d *decoder) result(complete, final bool) Result {
 		Done: d.done && endsWithDone, Model: string(d.model),
 		api: d.api, id: d.id, final: final, tally: d.tally,
 	}
-	r.Answered = r.Done && !d.failed || complete && !d.awaitsTool && !endsWithDone
+	if endsWithDone {
+		r.Answered = d.done && !d.failed
+	} else {
+		r.Answered = complete && !d.awaitsTool
+	}
 	if d.api == nil && !r.HasOutput() {
 		r.tally.answer = d.unknown
 		r.tally.outdated = r.HasOutput() && !d.usage.coversOutput(&d.usage)

@@ -82,7 +82,7 @@ func (e *geminiEvent) collect(v value, h *hints) {
 	case ".candidates.#.finishReason":
 		e.recognised = true
 		number, _ := v.count() // clients can ask for enums as numbers
-		e.candidates.current.finished = number > 0 || v.hasText() && !v.is("FINISH_REASON_UNSPECIFIED")
+		e.candidates.current.finished = number > 0 || (v.hasText() && !v.is("FINISH_REASON_UNSPECIFIED"))
 	case ".candidates.#":
 		v.content, e.answer = e.answer, content{}
 		e.candidates.endChoice(v)

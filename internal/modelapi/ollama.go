@@ -58,9 +58,10 @@ func (e *ollamaEvent) collect(v value, h *hints) {
 }
 
 func (e *ollamaEvent) apply(env *envelope, p *progress) bool {
-	isChunk := e.hasDone && (p.api == Ollama || e.hasModel && e.hasAnswer)
+	identifies := e.hasModel && e.hasAnswer
+	isChunk := e.hasDone && (p.api == Ollama || identifies)
 	if !isChunk && e.usage.isZero() {
-		p.failed = p.failed || p.api == Ollama && env.errorText
+		p.failed = p.failed || (p.api == Ollama && env.errorText)
 		return false
 	}
 	p.beginResponse()

@@ -44,8 +44,10 @@ func ReadRequest(r *http.Request, body []byte) (Request, bool) {
 func ScanRequest(r *http.Request, body io.Reader) (Request, bool) {
 	q := requestReader{answers: 1}
 	_, err := io.Copy(&q, body)
-	if q.scanner.End() != nil || err != nil || q.documents != 1 || !q.generates && !q.hasInput {
-		return Request{model: q.model, HasPrompt: q.generates || q.hasInput}, false
+	syntaxErr := q.scanner.End()
+	hasPrompt := q.generates || q.hasInput
+	if syntaxErr != nil || err != nil || q.documents != 1 || !hasPrompt {
+		return Request{model: q.model, HasPrompt: hasPrompt}, false
 	}
 	answers := saturatingProduct(q.answers, max(q.chat.prompts, 1))
 	request := Request{

@@ -72,7 +72,7 @@ func (q Request) IsCall(r *http.Request) bool {
 	if HasModelRoute(r) {
 		return q.HasPrompt || q.model.name != "" || modelInPath(r) != ""
 	}
-	return q.HasPrompt && q.model.name != "" || BedrockModel(r) != ""
+	return (q.HasPrompt && q.model.name != "") || BedrockModel(r) != ""
 }
 
 // A modelName is the "model" member of a request body.
@@ -89,7 +89,8 @@ func (m *modelName) collect(v *jsonscan.Value) {
 }
 
 func (m *modelName) set(name string, fullLength int64) {
-	m.ambiguous = m.ambiguous || fullLength > jsonscan.MaxText || m.name != "" && m.name != name
+	differs := m.name != "" && m.name != name
+	m.ambiguous = m.ambiguous || differs || fullLength > jsonscan.MaxText
 	m.name = name
 }
 
@@ -141,7 +142,8 @@ func BedrockModel(r *http.Request) string {
 func modelInPath(r *http.Request) string {
 	_, call, _ := strings.Cut(r.URL.Path, "/models/")
 	colon := strings.LastIndexByte(call, ':')
-	if colon < 0 || r.ContentLength == 0 && r.Method != http.MethodPost || strings.ContainsFunc(call[colon:], unicode.IsDigit) {
+	onlyReads := r.ContentLength == 0 && r.Method != http.MethodPost
+	if colon < 0 || onlyReads || strings.ContainsFunc(call[colon:], unicode.IsDigit) {
 		return ""
 	}
 	return call[:colon]

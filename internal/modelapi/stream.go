@@ -55,7 +55,8 @@ func (s *Stream) End() Result {
 	}
 	isObject := s.inObject()
 	valid := s.endEvent()
-	return d.streamResult(!valid && (isObject || d.api != nil && !d.done))
+	expectsJSON := isObject || (d.api != nil && !d.done)
+	return d.streamResult(expectsJSON && !valid)
 }
 
 // next consumes the first token of p.

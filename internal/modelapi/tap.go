@@ -264,5 +264,8 @@ func (t *Tap) atFinalEvent() bool {
 	} else if body, ok := t.reader.(*jsonBody); ok && t.format.Framing == JSONLines {
 		d = &body.decoder
 	}
-	return d != nil && (d.done || d.failed || d.canEnd && d.allFinished())
+	if d == nil {
+		return false
+	}
+	return d.done || d.failed || (d.canEnd && d.allFinished())
 }

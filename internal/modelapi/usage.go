@@ -133,7 +133,7 @@ func (u *usage) outputTokens() int64 { return u.output.n + u.reasoning.n }
 func (u *usage) totalTokens() int64  { return cmp.Or(u.total.n, u.inputTokens()+u.outputTokens()) }
 
 // isWhole reports whether the total covers both input and output.
-func (u *usage) isWhole() bool { return u.total.reported || u.input.reported && u.output.reported }
+func (u *usage) isWhole() bool { return u.total.reported || (u.input.reported && u.output.reported) }
 
 // coversOutput reports whether u has a count for the output, or a total that shows one. earlier
 // is the usage from the previous events.

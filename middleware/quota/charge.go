@@ -144,7 +144,7 @@ func (s *spending) chargeResponse(response modelapi.Result, cause error) {
 	case ended:
 	case s.budget.transport:
 		reads := s.served.Method == http.MethodGet || s.served.Method == http.MethodHead
-		generated := !reads && !modelapi.IsFree(s.served) || s.tap.Format().Framing == modelapi.Events
+		generated := (!reads && !modelapi.IsFree(s.served)) || s.tap.Format().Framing == modelapi.Events
 		if !counted && generated && cause == nil && response.Status < http.StatusMultipleChoices {
 			guard.Report(ctx, noCall, nil)
 		}

@@ -78,7 +78,8 @@ func (s *spending) estimate(r *http.Request, readBody func() ([]byte, error)) (E
 			body = raw
 		}
 	}
-	if base.Is[*middleware.DeniedError](err) || errors.Is(err, reqbody.ErrFull) || base.Is[*http.MaxBytesError](err) && r.ContentLength < 0 {
+	sizeUnknown := base.Is[*http.MaxBytesError](err) && r.ContentLength < 0
+	if base.Is[*middleware.DeniedError](err) || errors.Is(err, reqbody.ErrFull) || sizeUnknown {
 		return Estimate{}, err // after other errors, the length is the estimate
 	}
 	s.request, s.isModel = modelapi.ReadRequest(r, body)
@@ -152,7 +153,8 @@ func (s *spending) bodyForEstimate(r *http.Request, readBody func() ([]byte, err
 	case custom:
 		return readBody()
 	case declaresUpload(r.Header) && r.Header.Get("Content-Encoding") == "":
-		if start, err = peekUpload(r); err != nil || len(start) > 0 && isUpload(r.Header, start) {
+		start, err = peekUpload(r)
+		if err != nil || (len(start) > 0 && isUpload(r.Header, start)) {
 			return start, err
 		}
 	}

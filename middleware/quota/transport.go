@@ -124,8 +124,9 @@ func mayCallModel(r *http.Request) bool {
 		return false
 	}
 	// Another body of unknown length can be a two-way stream, which must not be awaited.
-	finite := r.ContentLength > 0 && !declaresUpload(r.Header) || hasType(r.Header, "application/json") && !isLineStream(r.Header)
-	return finite || modelapi.HasModelRoute(r)
+	finite := r.ContentLength > 0 && !declaresUpload(r.Header)
+	isDocument := hasType(r.Header, "application/json") && !isLineStream(r.Header)
+	return finite || isDocument || modelapi.HasModelRoute(r)
 }
 
 // maxOutgoing is the number of bytes that Transport buffers of one request.
@@ -144,7 +145,8 @@ type outgoing struct {
 // body cannot be read twice.
 func readOutgoing(r *http.Request, needsBytes bool) (*outgoing, error) {
 	out := &outgoing{Request: r.WithContext(context.WithValue(r.Context(), chargedKey{}, true))}
-	if r.GetBody != nil && (r.ContentLength > maxOutgoing || r.ContentLength > reqbody.SmallBody && !needsBytes) {
+	avoidsBuffer := r.ContentLength > maxOutgoing || (r.ContentLength > reqbody.SmallBody && !needsBytes)
+	if r.GetBody != nil && avoidsBuffer {
 		if err := out.scanCopy(); err != nil || out.whole {
 			return out, err
 		}
@@ -199,7 +201,10 @@ func (o *outgoing) scan(body io.Reader) {
 
 // isCall reports whether the request runs a model. The model can be in the part that was not read.
 func (o *outgoing) isCall() bool {
-	return o.content.IsCall(o.Request) || !o.whole && (modelapi.HasModelRoute(o.Request) || o.content.HasPrompt)
+	if o.content.IsCall(o.Request) {
+		return true
+	}
+	return !o.whole && (modelapi.HasModelRoute(o.Request) || o.content.HasPrompt)
 }
 
 func (o *outgoing) estimate(b *Budget) Estimate {

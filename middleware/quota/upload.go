@@ -140,7 +140,7 @@ func isRPCStream(r *http.Request) bool {
 
 // isRequestStream is like isRPCStream, but also covers streams of JSON values.
 func isRequestStream(r *http.Request) bool {
-	return isRPCStream(r) || r.ContentLength < 0 && isLineStream(r.Header)
+	return isRPCStream(r) || (r.ContentLength < 0 && isLineStream(r.Header))
 }
 
 func isLineStream(h http.Header) bool {

@@ -206,8 +206,10 @@ func (s *Scanner) parent() *container { return &s.open[len(s.open)-1] }
 // canClose reports whether a container of the given kind can end here. initial is the state
 // that follows its opening bracket.
 func (s *Scanner) canClose(kind Kind, initial state) bool {
-	return len(s.open) > 0 && s.parent().kind == kind &&
-		(s.state == wantComma || s.state == initial && s.parent().children == 0)
+	if len(s.open) == 0 || s.parent().kind != kind {
+		return false
+	}
+	return s.state == wantComma || (s.state == initial && s.parent().children == 0)
 }
 
 func (s *Scanner) push(kind Kind, next state) {
@@ -330,7 +332,8 @@ func (s *Scanner) readHexDigit(c byte) {
 		return
 	}
 	s.scalar.code = s.scalar.code<<4 | rune(digit)
-	if s.scalar.digits++; s.scalar.digits < 4 {
+	s.scalar.digits++
+	if s.scalar.digits < 4 {
 		return
 	}
 	s.state = inString
@@ -347,7 +350,8 @@ func (s *Scanner) readLiteral(c byte) {
 		s.state = failed
 		return
 	}
-	if s.scalar.rest = s.scalar.rest[1:]; s.scalar.rest == "" {
+	s.scalar.rest = s.scalar.rest[1:]
+	if s.scalar.rest == "" {
 		s.emitScalar(s.offset + 1)
 	}
 }

@@ -76,7 +76,8 @@ func (r *Reader) Write(p []byte) (int, error) {
 
 func (r *Reader) readPrefix(p []byte) (rest []byte) {
 	n := copy(r.prefix[r.prefixLen:], p)
-	if r.prefixLen += n; r.prefixLen == len(r.prefix) {
+	r.prefixLen += n
+	if r.prefixLen == len(r.prefix) {
 		r.prefixLen, r.unread = 0, int64(binary.BigEndian.Uint32(r.prefix[1:]))
 		r.hasMessages = r.hasMessages || !r.inEndFrame()
 	}

@@ -96,7 +96,7 @@ func (w *Writer) Unwrap() http.ResponseWriter { return w.next.ResponseWriter }
 func (w *Writer) SetWriteDeadline(t time.Time) error { return w.hooks.SetWriteDeadline(t) }
 
 func (w *Writer) WriteHeader(status int) {
-	if w.discarding || w.handler != nil && !w.Written() && LateError(w.handler, status, w.Header()) {
+	if w.discarding || (w.handler != nil && !w.Written() && LateError(w.handler, status, w.Header())) {
 		w.discarding = true
 		return
 	}
@@ -143,7 +143,8 @@ func (w *Writer) FlushError() error {
 	if w.discarding {
 		return nil
 	}
-	if w.canFlush = w.canFlush || supports[http.Flusher](w) || supports[errorFlusher](w); !w.canFlush {
+	w.canFlush = w.canFlush || supports[http.Flusher](w) || supports[errorFlusher](w)
+	if !w.canFlush {
 		return http.ErrNotSupported
 	}
 	w.writing.Store(true)
