@@ -303,7 +303,7 @@ func (b *backend) sweep(ctx context.Context, sql string) (values [][]byte) {
 
 // scan limits the duration and the concurrency of a query that reads the whole table.
 func (b *backend) scan(ctx context.Context, query func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, b.table.db.scanTimeout())
+	ctx, cancel := lag.WithTimeout(ctx, b.table.db.scanTimeout())
 	defer cancel()
 	if err := b.scans.Acquire(ctx, 1); err != nil {
 		return err
