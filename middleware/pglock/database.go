@@ -200,6 +200,9 @@ func (db *database) try(ctx context.Context, timeout time.Duration, f func(conte
 	connecting, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn, err := db.pool.Acquire(connecting)
+	if errors.Is(err, context.DeadlineExceeded) && lag.Congested() { // pgx's ConnectTimeout does not grow
+		return false, lag.ErrOverloaded
+	}
 	if err != nil {
 		return false, err
 	}
