@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"sync/atomic"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
@@ -25,6 +26,8 @@ type Log struct {
 	placement
 	stopProvider
 	store runs.LogStore
+
+	streams atomic.Int64 // number of running handlers
 }
 
 type (
