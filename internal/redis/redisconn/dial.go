@@ -69,6 +69,9 @@ func boundDialer(o *redis.Options, conns *Connections) {
 			defer func() { <-running }()
 			return dial(dialCtx, network, addr)
 		}, closeConn)
+		if deadline, _ := dialCtx.Deadline(); err != nil && time.Now().After(deadline) {
+			err = lag.ErrOverloaded // without lag, ctx would have ended long ago
+		}
 		if conns.sentinel && errors.Is(err, redis.ErrClosed) {
 			err = fmt.Errorf("%w: a failover client must stay open until the Locker is closed", err)
 		}

@@ -38,6 +38,11 @@ type batcher struct {
 	limit  int // maximum number of concurrent round trips
 	size   int // maximum number of calls per round trip
 
+	// laggingSize, if larger, replaces size while the process lags. The process then makes few round
+	// trips, and small batches would let the queue grow although the server is idle.
+	laggingSize int
+	lagging     atomic.Bool // whether the process has lagged in the latest round trip
+
 	patient bool // whether the calls are patient renewals, which bypass the circuit breaker
 
 	calls   atomic.Int32 // number of calls that are queued or in flight
@@ -188,13 +193,17 @@ func growStack(i int) byte {
 func (b *batcher) collect() []*Call {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	size := b.size
+	if b.lagging.Load() {
+		size = max(size, b.laggingSize)
+	}
 	if b.queue.Len() < b.size {
 		b.mu.Unlock()
 		runtime.Gosched()
 		b.mu.Lock()
 	}
-	batch := make([]*Call, 0, min(b.queue.Len(), b.size))
-	for b.queue.Len() > 0 && len(batch) < b.size {
+	batch := make([]*Call, 0, min(b.queue.Len(), size))
+	for b.queue.Len() > 0 && len(batch) < size {
 		c := b.queue.Remove(b.queue.Front()).(*Call)
 		c.queued = nil
 		if base.IsClosed(b.breakerOpen()) {

@@ -14,6 +14,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
 )
@@ -127,11 +128,27 @@ func (srv *Server) reportWorst(ctx context.Context, calls []*Call) {
 
 // execWithin is exec with a timeout. It returns the time that it took, without the lag.
 func (srv *Server) execWithin(client redisconn.Sender, timeout time.Duration, calls []*Call) time.Duration {
-	ctx := srv.timeouts.Get(timeout)
+	start, ctx := time.Now(), srv.timeouts.Get(timeout)
 	defer srv.timeouts.Put(ctx)
 	srv.exec(ctx, client, calls)
-	return timeout - ctx.Remaining()
+	spent := timeout - ctx.Remaining()
+	for _, c := range calls {
+		c.Err = srv.blameLag(c.Err, start, spent)
+	}
+	return spent
 }
+
+// blameLag turns a timeout into overload if the process has lagged, and the server has replied to
+// other calls since start. spent is the time since start without the lag.
+func (srv *Server) blameLag(err error, start time.Time, spent time.Duration) error {
+	if wire.IsUnreachable(err) && lagged(start, spent) && srv.repliedSince(start) {
+		return lag.ErrOverloaded
+	}
+	return err
+}
+
+// lagged reports whether the process has lagged noticeably. spent is the time since start without the lag.
+func lagged(start time.Time, spent time.Duration) bool { return time.Since(start)-spent > minLag }
 
 // exec makes one attempt at each of the calls, of which there must be at least one.
 func (srv *Server) exec(ctx context.Context, client redisconn.Sender, calls []*Call) {
@@ -215,6 +232,9 @@ func failAll(calls []*Call, err error) {
 }
 
 const (
+	// minLag is more than the lag of a process that is not overloaded.
+	minLag = 50 * time.Millisecond
+
 	// maxAttempts ends the retries of a constant failure early if the timeout is long.
 	maxAttempts = 128
 
@@ -260,6 +280,7 @@ func (b *batcher) send(calls []*Call) {
 	if wait := limits.Step / 5; wire.IsTimeout(unreachable) && elapsed+wait < limits.Call && b.server.Breaker.serverResponds(wait) {
 		calls, _, unreachable = b.attempt(&elapsed, calls)
 	}
+	b.lagging.Store(lagged(start, elapsed))
 	if unreachable != nil {
 		b.server.Breaker.RecordFailure(start, unreachable) // before the next batch is taken
 	}
@@ -306,14 +327,14 @@ func (b *batcher) prepare(op Op, elapsed *time.Duration) (time.Duration, error) 
 	if (op != OpAcquire && op != OpInterrupt) || srv.restartChecked() {
 		return timeout, nil
 	}
-	first := srv.restarts.checkedAt.Load() == neverChecked
+	start, first := time.Now(), srv.restarts.checkedAt.Load() == neverChecked
 	ctx := srv.timeouts.Get(timeout)
 	defer srv.timeouts.Put(ctx)
 	err := srv.CheckRestart(ctx)
 	left := ctx.Remaining()
 	*elapsed += timeout - left
 	if err != nil || first {
-		return timeout, err
+		return timeout, srv.blameLag(err, start, timeout-left)
 	}
 	return max(left, min(timeout, srv.env.Timeouts.Step)), nil
 }

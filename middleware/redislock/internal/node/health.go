@@ -139,6 +139,8 @@ func (h *Health) warn(err error) {
 // Silence returns the time since the last reply on any connection.
 func (h *Health) Silence() time.Duration { return time.Since(h.lastReply.time()) }
 
+func (h *Health) repliedSince(t time.Time) bool { return h.lastReply.time().After(t) }
+
 // NextSilenceCheck returns when a waiter should call ClaimSilenceCheck.
 func (h *Health) NextSilenceCheck() time.Time {
 	replied, checked := h.lastReply.time(), h.lastSilenceCheck.time()

@@ -98,7 +98,9 @@ func (srv *Server) reportSlowRenewal(ctx context.Context, start time.Time) {
 		srv.Endpoint.SuspectIdle(start)
 	}
 	srv.CheckFailover(errSlowRenewal)
-	srv.ReportProbe(ctx, errSlowRenewal)
+	if !srv.repliedSince(start) {
+		srv.ReportProbe(ctx, errSlowRenewal)
+	}
 }
 
 // SendPatiently sends a copy of c with [Server.Renew], in a batch with other such calls. The channel

@@ -33,7 +33,7 @@ const (
 
 	// The logs of package resume use logConns connections for appends, and as many for reads.
 	// Small batches keep busy streams from delaying the commands of locks.
-	logConns, maxLogBatch = 2, 16
+	logConns, maxLogBatch, maxLaggingLogBatch = 2, 16, 256
 
 	// Each pool of package slots sends one command at a time.
 	slotConns, maxSlotBatch = 2, 8
@@ -101,8 +101,10 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	addBatcher(quota, limit, maxQuotaBatch, OpReserve, OpCheckQuota)
 	addBatcher(quota, limit, maxQuotaBatch, OpSettle, OpRenewReservation)
 	logs := e.WithHooks(e.NewClient(2 * logConns))
-	addBatcher(logs, logConns, maxLogBatch, OpAppendLog)
-	addBatcher(logs, logConns, maxLogBatch, OpReadLog)
+	for _, op := range []Op{OpAppendLog, OpReadLog} {
+		addBatcher(logs, logConns, maxLogBatch, op)
+		srv.batchers[op].laggingSize = maxLaggingLogBatch
+	}
 	addBatcher(e.WithHooks(e.NewClient(slotConns)), slotConns, maxSlotBatch, OpSyncSlots)
 
 	srv.patient = newPatientPool(env, e)
