@@ -213,7 +213,7 @@ func TestUpstreamSlotsAreSharedByPods(t *testing.T) {
 
 func TestUpstreamSlotsOnTheEmbeddedRedis(t *testing.T) {
 	t.Parallel()
-	p := startPod(t, "-upstream-slots", "1", "-model-delay", "5ms", "-redis-timeout", "20s")
+	p := startPod(t, "-upstream-slots", "1", "-model-delay", "5ms")
 	var pending []<-chan response
 	for _, c := range []call{{user: "alice", session: "a"}, {user: "alice", session: "b"}, {user: "bob"}, {user: "carol"}} {
 		pending = append(pending, c.start(t, p.url))

@@ -21,7 +21,6 @@ import (
 
 	"github.com/reqlock/reqlock/examples/chatserver/chatapi"
 	"github.com/reqlock/reqlock/examples/chatserver/page"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -47,7 +46,7 @@ func startPod(t *testing.T, args ...string) *pod {
 
 func launchPod(t *testing.T, args ...string) *proctest.Process {
 	t.Helper()
-	defaults := []string{"-listen", "127.0.0.1:0", "-model-delay", "30ms", "-redis-timeout", testkit.LongTimeout.String()}
+	defaults := []string{"-listen", "127.0.0.1:0", "-model-delay", "30ms"}
 	return proctest.Start(t, exec.Command(binary(t), append(defaults, args...)...))
 }
 
@@ -102,7 +101,7 @@ func servePods(t *testing.T, n int, addr string, b backend, c config) (bases []s
 	for range n {
 		client := redis.NewClient(&redis.Options{Addr: addr})
 		t.Cleanup(func() { _ = client.Close() })
-		locks, err := redislock.New(client, redislock.WithTimeout(testkit.LongTimeout))
+		locks, err := redislock.New(client)
 		require.NoError(t, err)
 		t.Cleanup(func() { _ = locks.Close() })
 		bases = append(bases, serveTest(t, newHandler(t, locks, b, c)))
