@@ -58,6 +58,7 @@ type Locker struct {
 	limiter  limiter            // the limit of attempts
 	releases limiter
 	load     lag.Gauge
+	witness  lag.Witness // the successful acquires, releases and checks for an interrupt
 
 	lifetime context.Context // cancelled by Close, with mu held
 	stop     context.CancelFunc
@@ -124,7 +125,7 @@ func (l *Locker) unavailable(cause error) error {
 // callContext returns the context for a call to the back end. It ignores the
 // cancellation of ctx, because an aborted call has an unknown outcome.
 func (l *Locker) callContext(ctx context.Context) (context.Context, context.CancelFunc) {
-	return lag.WithTimeout(context.WithoutCancel(ctx), l.config.Timeout)
+	return l.witness.WithTimeout(context.WithoutCancel(ctx), l.config.Timeout)
 }
 
 // A Claim is one attempt to hold a key, and the lock that results from it.

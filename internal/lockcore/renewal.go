@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
-	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -52,21 +51,30 @@ func (ls *lease) maintain() {
 
 	// A short lease needs time for a second attempt.
 	validUntil := ValidUntil(renewed, ls.claim.TTL)
-	ctx, cancel := lag.WithTimeout(ls.locker.lifetime, min(time.Until(validUntil)/2, ls.locker.config.Timeout))
+	ctx, cancel := ls.locker.witness.WithTimeout(ls.locker.lifetime, min(time.Until(validUntil)/2, ls.locker.config.Timeout))
 	defer cancel()
 	if time.Since(renewed) >= ls.claim.TTL/3 {
 		ls.renew(ctx, validUntil)
 	}
 	if ls.ctx.Err() == nil && ctx.Err() == nil {
-		if stop, err := ls.locker.backend.Interrupted(ctx, ls.claim); err == nil && stop {
-			ls.cancel(lock.ErrInterrupted)
-		}
+		ls.checkInterrupt(ctx)
 	}
 
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
 	if ls.ended == nil {
 		ls.upkeep.Reset(ls.nextUpkeep())
+	}
+}
+
+func (ls *lease) checkInterrupt(ctx context.Context) {
+	interrupted, err := ls.locker.backend.Interrupted(ctx, ls.claim)
+	if err != nil {
+		return
+	}
+	ls.locker.witness.Replied()
+	if interrupted {
+		ls.cancel(lock.ErrInterrupted)
 	}
 }
 

@@ -3,6 +3,7 @@ package lag
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -90,4 +91,25 @@ func (p *Pool) Put(c *Context) {
 	if c.Err() == nil {
 		p.contexts.Put(c)
 	}
+}
+
+// A Witness counts the replies of one store. The zero value is ready to use.
+type Witness struct{ replies atomic.Uint64 }
+
+// Replied records a reply.
+func (w *Witness) Replied() { w.replies.Add(1) }
+
+// WithTimeout is like [WithTimeout]. If the lag has doubled the wait while the store replied to other
+// calls, the error is [ErrOverloaded], because the call has probably waited inside the process.
+func (w *Witness) WithTimeout(parent context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
+	c := newContext(parent)
+	start, replies := time.Now(), w.replies.Load()
+	c.timer.expired = func(err error) {
+		if time.Since(start) > 2*timeout && w.replies.Load() != replies {
+			err = ErrOverloaded
+		}
+		c.end(err)
+	}
+	c.timer.Start(timeout)
+	return c, c.cancel
 }
