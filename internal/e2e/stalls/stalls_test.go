@@ -1,4 +1,4 @@
-// Package stalls_test runs two pods with all features through a stall of their stores.
+// Package stalls_test runs pods whose stores stall or are slow, and pods that are paused, throttled or overloaded.
 package stalls_test
 
 import (
