@@ -2,6 +2,6 @@ package testkit
 
 import "time"
 
-// LongTimeout is the Locker timeout for tests that are not about timeouts. With the
-// default timeout, a Locker can mistake a busy machine for an outage.
+// LongTimeout is the time in which an event must happen, even on a busy machine. It is also the
+// Locker timeout for a store that is itself slow on such a machine, like PostgreSQL and ZooKeeper.
 const LongTimeout = 20 * time.Second

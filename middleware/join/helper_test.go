@@ -41,7 +41,7 @@ func eachProtocol(t *testing.T, test func(t *testing.T, p setup)) {
 type setup struct {
 	http2   bool
 	locker  *redislock.Locker // Locker for sharing with other sites; nil: a private memlock
-	timeout time.Duration     // timeout of the Lockers that servePods opens; 0: testkit.LongTimeout
+	timeout time.Duration     // timeout of the Lockers that servePods opens; 0: the default
 	sharer  []join.Option
 	guard   []middleware.Option
 	key     keyfuncs.Func                   // nil: the header X-User

@@ -16,7 +16,6 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/base"
-	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -77,7 +76,7 @@ func TestFollowerWithZeroWaitJoinsDuringAcquire(t *testing.T) {
 func TestFollowerSurvivesAStallOfRedis(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
-	all := servePods(t, setup{timeout: redisconn.DefaultTimeout}, server.Addr(), server.Addr())
+	all := servePods(t, setup{}, server.Addr(), server.Addr())
 	leader, follower, c := all.share(server)
 	c.write("before")
 	follower.reads("before")
@@ -114,7 +113,7 @@ func TestDuplicateReachesItsLeaderAfterAStall(t *testing.T) {
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
 	first := servePods(t, setup{}, server.Addr())[0]
-	second := servePods(t, setup{timeout: redisconn.DefaultTimeout, guard: []middleware.Option{middleware.WithOutageWait(patience)}}, proxy.Addr())[0]
+	second := servePods(t, setup{guard: []middleware.Option{middleware.WithOutageWait(patience)}}, proxy.Addr())[0]
 	second.locks.Locker = leaderFinder{second.locks.Locker, sync.OnceFunc(func() {
 		proxy.Hold(true)
 		time.AfterFunc(2*time.Second, func() { proxy.Hold(false) })

@@ -16,7 +16,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -29,7 +28,7 @@ type pods []*site
 // servePods starts one site for each Redis address.
 func servePods(t *testing.T, p setup, addrs ...string) (all pods) {
 	for _, addr := range addrs {
-		p.locker = openLocks(t, &redis.Options{Addr: addr}, redislock.WithTimeout(cmp.Or(p.timeout, testkit.LongTimeout)))
+		p.locker = openLocks(t, &redis.Options{Addr: addr}, redislock.WithTimeout(cmp.Or(p.timeout, redisconn.DefaultTimeout)))
 		all = append(all, serve(t, p))
 	}
 	return all
@@ -38,7 +37,7 @@ func servePods(t *testing.T, p setup, addrs ...string) (all pods) {
 func openLocks(t testing.TB, o *redis.Options, opts ...redislock.Option) *redislock.Locker {
 	client := redis.NewClient(o)
 	t.Cleanup(func() { _ = client.Close() })
-	locks, err := redislock.New(client, append([]redislock.Option{redislock.WithTimeout(testkit.LongTimeout)}, opts...)...)
+	locks, err := redislock.New(client, opts...)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = locks.Close() })
 	return locks
@@ -250,7 +249,7 @@ func TestPodLeavesTheRunWhenTheFollowReplyIsLost(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
-	all := servePods(t, setup{timeout: redisconn.DefaultTimeout}, server.Addr(), proxy.Addr())
+	all := servePods(t, setup{}, server.Addr(), proxy.Addr())
 	leader, c := all[0].lead(all[0].get("leader"))
 	proxy.Lose("Silence") // a field of the reply
 	follower := all[1].send(all[1].get("follower"))

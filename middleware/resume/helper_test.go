@@ -18,7 +18,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -45,7 +45,7 @@ var key, user = keyfuncs.Header("Chat"), keyfuncs.Header("User")
 // A setup describes a pod.
 type setup struct {
 	redis   redis.UniversalClient // nil: locks and logs are in memory
-	timeout time.Duration         // timeout of the Locker; 0: testkit.LongTimeout
+	timeout time.Duration         // timeout of the Locker; 0: the default
 	join    bool
 	log     []resume.Option
 	guard   []middleware.Option
@@ -67,7 +67,7 @@ func (s setup) start(t *testing.T) *pod {
 	var shared *redislock.Locker
 	var locks lock.Locker = memlock.New()
 	if s.redis != nil {
-		shared = newLocker(t, s.redis, cmp.Or(s.timeout, testkit.LongTimeout))
+		shared = newLocker(t, s.redis, cmp.Or(s.timeout, redisconn.DefaultTimeout))
 		locks = shared
 	}
 	opts := []middleware.Option{middleware.WithResume(resume.New(shared, s.log...), user)}

@@ -16,7 +16,6 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
@@ -40,7 +39,7 @@ func serveProcess(redisAddr string) error {
 	if err != nil {
 		return err
 	}
-	locks, err := redislock.New(redis.NewClient(&redis.Options{Addr: redisAddr}), redislock.WithTimeout(testkit.LongTimeout))
+	locks, err := redislock.New(redis.NewClient(&redis.Options{Addr: redisAddr}))
 	if err != nil {
 		return err
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/stores/slotpool"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -231,7 +232,8 @@ func TestSilentPodLosesItsQueuePositionsUntilItReturns(t *testing.T) {
 	client, link := server.Client(), redistest.NewProxy(t, server.Addr())
 	healthy := newPool(t, openRedis(t, client), slots.Config{Size: 1})
 	holder := acquire(t, healthy, "a")
-	silent := start(t.Context(), newPool(t, openRedis(t, dial(t, link.Addr())), slots.Config{Size: 1}), "b")
+	patient := openRedis(t, dial(t, link.Addr()), redislock.WithTimeout(testkit.LongTimeout)) // The silence must not be an outage.
+	silent := start(t.Context(), newPool(t, patient, slots.Config{Size: 1}), "b")
 	awaitStored(t, client, "q", 1)
 	link.Hold(true)
 	awaitStored(t, client, "q", 0)

@@ -32,7 +32,7 @@ const poolKey = "reqlock:{model}:slots"
 func discard(context.Context, lock.Event) {}
 
 func openRedis(t testing.TB, client redis.UniversalClient, opts ...redislock.Option) *redislock.Locker {
-	l, err := redislock.New(client, append([]redislock.Option{redislock.WithTimeout(testkit.LongTimeout), redislock.WithObserver(discard)}, opts...)...)
+	l, err := redislock.New(client, append([]redislock.Option{redislock.WithObserver(discard)}, opts...)...)
 	require.NoError(t, err)
 	t.Cleanup(func() { assert.NoError(t, l.Close()) })
 	return l
@@ -79,7 +79,7 @@ type service struct {
 }
 
 func redisService(t *testing.T, client redis.UniversalClient, c slots.Config) service {
-	other, err := redsynclock.New(client, redsynclock.WithTimeout(testkit.LongTimeout), redsynclock.WithObserver(discard))
+	other, err := redsynclock.New(client, redsynclock.WithObserver(discard))
 	require.NoError(t, err)
 	t.Cleanup(func() { assert.NoError(t, other.Close()) })
 	return service{

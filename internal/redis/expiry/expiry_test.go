@@ -11,7 +11,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -55,9 +54,9 @@ func forEachLocker(t *testing.T, test func(*testing.T, *fleet)) {
 func (f *fleet) start(client redis.UniversalClient) (l locker) {
 	var err error
 	if f.kind == "redislock" {
-		l, err = redislock.New(client, redislock.WithExpiryEvents(), redislock.WithObserver(f.events.Observe), redislock.WithTimeout(testkit.LongTimeout))
+		l, err = redislock.New(client, redislock.WithExpiryEvents(), redislock.WithObserver(f.events.Observe))
 	} else {
-		l, err = redsynclock.New(client, redsynclock.WithExpiryEvents(), redsynclock.WithObserver(f.events.Observe), redsynclock.WithTimeout(testkit.LongTimeout))
+		l, err = redsynclock.New(client, redsynclock.WithExpiryEvents(), redsynclock.WithObserver(f.events.Observe))
 	}
 	require.NoError(f.t, err)
 	f.t.Cleanup(func() { assert.NoError(f.t, l.Close()) })

@@ -14,7 +14,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
@@ -38,7 +37,7 @@ func Serve(t testing.TB, h http.Handler, http2 bool) *httptest.Server {
 // OpenLocks opens a Locker that is closed when the test ends.
 func OpenLocks(t testing.TB, server *redistest.Server) *redislock.Locker {
 	t.Helper()
-	locks, err := redislock.New(server.Client(), redislock.WithTimeout(testkit.LongTimeout))
+	locks, err := redislock.New(server.Client())
 	require.NoError(t, err)
 	t.Cleanup(func() { assert.NoError(t, locks.Close()) })
 	return locks

@@ -57,7 +57,6 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
@@ -80,7 +79,7 @@ func main() {
 	flag.Parse()
 
 	rdb := redis.NewClient(&redis.Options{Addr: *addr})
-	locks, err := redislock.New(rdb, redislock.WithTimeout(testkit.LongTimeout))
+	locks, err := redislock.New(rdb)
 	if err != nil {
 		log.Fatal(err)
 	}
