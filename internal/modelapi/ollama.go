@@ -64,7 +64,9 @@ func (e *ollamaEvent) apply(env *envelope, p *progress) bool {
 		p.failed = p.failed || (p.api == Ollama && env.errorText)
 		return false
 	}
-	p.beginResponse()
+	if p.done { // The API has no start event.
+		p.beginResponse()
+	}
 	p.addOutput(e.output)
 	p.report(&e.usage)
 	p.embedding = !e.hasDone // Embeddings have no member "done".

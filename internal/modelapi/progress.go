@@ -38,7 +38,8 @@ func (p *progress) endPart() { p.paused = p.inLastPart }
 // report adds the usage of an event.
 func (p *progress) report(u *usage) {
 	if !u.isZero() {
-		p.known, p.outdated = true, p.outdated && !u.coversOutput(&p.usage)
+		p.known = true
+		p.outdated = p.outdated && !u.coversOutput(&p.usage)
 		p.endsInUsage = p.endsInUsage || u.totalTokens() > 0
 		p.usage.update(u)
 	}
@@ -53,12 +54,14 @@ func (p *progress) reportSoFar(u *usage) {
 }
 
 // beginResponse handles a start event. A handler that runs tools can relay several responses
-// in one stream, and each of them reports its own usage.
+// in one stream, and each of them reports its own usage. The previous response can be broken.
 func (p *progress) beginResponse() {
-	if p.done {
-		p.tally = tally{earlier: p.sum(0, true), earlierNamed: p.allNamed(), earlierMissing: p.earlierMissing.or(p.missing(true))}
-		p.done, p.paused, p.usageEnded = false, false, false
+	if !p.done && !p.hasOutput() {
+		return
 	}
+	missing := p.earlierMissing.or(p.missing(p.done))
+	p.tally = tally{earlier: p.sum(0, p.done), earlierNamed: p.allNamed(), earlierMissing: missing}
+	p.done, p.paused, p.usageEnded = false, false, false
 }
 
 // addChoices is like addOutput for an API that has no start event.

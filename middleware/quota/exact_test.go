@@ -204,6 +204,14 @@ func TestStreamOfSeveralChatCallsIsAnEstimate(t *testing.T) {
 	assert.Equal(t, "quota/no_usage", r.problems)
 }
 
+func TestBrokenCallBeforeAnotherInOneStreamIsAnEstimate(t *testing.T) {
+	start := stream(`{"type":"message_start","message":{"usage":{"input_tokens":4}}}`, `{"type":"content_block_delta","delta":{"text":"hi"}}`)
+	end := stream(`{"type":"message_delta","usage":{"output_tokens":5}}`, `{"type":"message_stop"}`)
+	r := exchange{response: start + start + end}.viaProxy(t)
+	assert.True(t, r.estimated())
+	assert.Equal(t, 12+15+87, r.micros)
+}
+
 func TestCallThatStartsWithAnErrorIsFree(t *testing.T) {
 	const failure, jsonType = `{"error":{"message":"overloaded"}}`, "application/json"
 	for name, e := range map[string]exchange{
