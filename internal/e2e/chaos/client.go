@@ -56,9 +56,15 @@ func (c *client) send(resp history.Response, timeout time.Duration, maxEvents in
 // exchange sends resp.Request to a random pod and completes resp. The client disconnects
 // after the timeout, or when resp has maxEvents events.
 func (c *client) exchange(resp history.Response, timeout time.Duration, maxEvents int) history.Response {
+	resp.Pod = c.random.IntN(len(c.load.pods))
+	return c.exchangeWithPod(resp, timeout, maxEvents)
+}
+
+// exchangeWithPod is like exchange, but uses resp.Pod.
+func (c *client) exchangeWithPod(resp history.Response, timeout time.Duration, maxEvents int) history.Response {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	resp.Pod, resp.From = c.random.IntN(len(c.load.pods)), history.Now()
+	resp.From = history.Now()
 	resp.CleanEnd = c.roundTrip(ctx, &resp, maxEvents) == nil
 	resp.To = history.Now()
 	return resp

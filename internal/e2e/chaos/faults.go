@@ -15,13 +15,16 @@ type fault struct {
 	inject  func(*rand.Rand)
 }
 
+// throttleFault gives a pod more work than its CPU limit allows.
+const throttleFault = "throttle a pod"
+
 // persist waits while a fault lasts. About half of the faults outlast a lease.
 func persist(random *rand.Rand) { time.Sleep(between(random, history.TTL/10, history.TTL*9/4)) }
 
 func pick[T any](random *rand.Rand, list []T) T { return list[random.IntN(len(list))] }
 
 // podFaults returns the faults that apply to every back end.
-func podFaults(l *load) []fault {
+func podFaults(l *load, config history.PodConfig) []fault {
 	pods := l.pods
 	network := func(name string, set func(link *redistest.Proxy, on bool)) fault {
 		return fault{name: name, mayLose: history.Contact, inject: func(random *rand.Rand) {
@@ -42,6 +45,12 @@ func podFaults(l *load) []fault {
 			p.awaitListener()
 		}},
 		{"pause a pod", history.Contact, pauseFault("", pods).inject},
+		{throttleFault, history.Contact, func(random *rand.Rand) {
+			p := random.IntN(len(pods))
+			stop := pods[p].Throttle(20*time.Millisecond, 100*time.Millisecond)
+			defer stop()
+			l.saturate(random, p, config.TTL(history.Busy))
+		}},
 		{name: "cut connections", inject: func(random *rand.Rand) {
 			for range 8 {
 				time.Sleep(between(random, 0, 300*time.Millisecond))

@@ -71,7 +71,7 @@ func (h *harness) record(o options) *history.History {
 	}
 	var (
 		random   = rand.New(rand.NewPCG(o.seed, 0))
-		kinds    = append(podFaults(load), h.backend.faults...)
+		kinds    = append(podFaults(load, h.config), h.backend.faults...)
 		order    []int // every kind occurs once before any kind repeats
 		injected []history.Fault
 		results  = &audit{load: load, audited: make(map[string]bool)}
@@ -109,7 +109,7 @@ func (h *harness) record(o options) *history.History {
 }
 
 func (h *harness) inject(kind fault, random *rand.Rand) history.Fault {
-	f := history.Fault{Name: kind.name, MayLose: kind.mayLose}
+	f := history.Fault{Name: kind.name, MayLose: kind.mayLose, Throttled: kind.name == throttleFault}
 	f.From = history.Now()
 	kind.inject(random)
 	f.To = history.Now()

@@ -187,6 +187,21 @@ func (l *load) startPayments(random *rand.Rand) {
 	pace(steps * history.StepTime * 2 / 3)
 }
 
+// saturate runs handlers that compute on one pod, and waits for them. On a throttled pod, a goroutine
+// then waits for the processor for about 3 % of the TTL.
+func (l *load) saturate(random *rand.Rand, pod int, ttl time.Duration) {
+	var clients sync.WaitGroup
+	c := &client{load: l}
+	for range ttl / (160 * time.Millisecond) {
+		name := fmt.Sprint("busy-", random.Uint64())
+		req := history.Request{Route: history.Busy, Key: name, User: "ann", Body: history.Body{Text: name, Steps: 1}}
+		clients.Go(func() {
+			l.record(c.exchangeWithPod(history.Response{Request: req, Pod: pod}, ttl+clientTimeout, allEvents))
+		})
+	}
+	clients.Wait()
+}
+
 func (l *load) record(resp history.Response) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -28,6 +28,7 @@ func All(h *history.History) (results []Result) {
 		{"register", (*checker).register},
 		{"exclusion", (*checker).exclusion},
 		{"fences", (*checker).fences},
+		{"leases", (*checker).leases},
 		{"responses", (*checker).responses},
 		{"resume", (*checker).resume},
 		{"effects", (*checker).effects},

@@ -68,6 +68,13 @@ func rejectedDuringFault(stalls []history.Span, spared ...string) history.Histor
 	return h
 }
 
+// lostAt returns a history in which a run works for two seconds, and then loses its lease.
+func lostAt(at history.Time, faults ...history.Fault) history.History {
+	r := run(1, 0, 2000*ms)
+	r.TTL, r.Lost = history.TTL, at
+	return history.History{Runs: []*history.Run{r}, Faults: faults}
+}
+
 func TestChecks(t *testing.T) {
 	sequential := runs(history.Lock, run(1, 0, 30*ms), run(2, 40*ms, 70*ms))
 	overlapping := runs(history.Lock, run(1, 0, 50*ms), run(2, 40*ms, 70*ms))
@@ -99,6 +106,11 @@ func TestChecks(t *testing.T) {
 		{"fences", "rising", sequential, 0, 0},
 		{"fences", "equal", runs(history.Lock, run(2, 0, 0), successor), 1, 0},
 		{"fences", "falling", runs(history.Lock, run(3, 0, 0), successor), 1, 0},
+		{"leases", "kept", lostAt(0), 0, 0},
+		{"leases", "lost without a fault", lostAt(2010 * ms), 1, 0},
+		{"leases", "lost on a throttled pod", lostAt(2010*ms, history.Fault{Throttled: true}), 1, 0},
+		{"leases", "lost in an outage", lostAt(2010*ms, history.Fault{}), 0, 0},
+		{"leases", "lost in a long pause", lostAt(4000 * ms), 0, 1},
 		{"responses", "complete", received(200, true, "A 0 k ann x", "A 1 k ann x"), 0, 0},
 		{"responses", "aborted", received(200, false, "A 0 k ann x"), 0, 0},
 		{"responses", "truncated", received(200, true, "A 0 k ann x"), 1, 0},

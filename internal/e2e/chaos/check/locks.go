@@ -65,6 +65,40 @@ func (c *checker) fences() {
 	}
 }
 
+// leases checks that no lease is lost while the stores are healthy, also on a throttled pod.
+func (c *checker) leases() {
+	for _, run := range c.Runs {
+		times := slices.Concat([]history.Time{run.Arrived}, run.Steps)
+		if run.Lost != 0 {
+			times = append(times, run.Lost)
+		} else if times[len(times)-1]-run.Started < run.TTL/3 {
+			continue // the lease needed no renewal
+		}
+		held := span(times)
+		disturbs := func(f history.Fault) bool {
+			return !f.Throttled && held.Overlaps(history.Span{From: f.From, To: f.To + f.Recovery + run.TTL})
+		}
+		if slices.ContainsFunc(c.Faults, disturbs) {
+			continue
+		}
+		c.Cases++
+		switch {
+		case run.Lost == 0, c.excuseStall(held):
+		case longestGap(times) > run.TTL/2: // a renewal needs the processor about as often as a step
+			c.Excused["pod too slow for the TTL"]++
+		default:
+			c.violation("%v lost the key %s after %v, although the store was healthy", run, run.Request.Key, run.Lost-run.Started)
+		}
+	}
+}
+
+func longestGap(times []history.Time) (longest time.Duration) {
+	for i := 1; i < len(times); i++ {
+		longest = max(longest, times[i]-times[i-1])
+	}
+	return longest
+}
+
 // lockName returns the same name for runs that must exclude each other.
 func lockName(run *history.Run) string {
 	switch {

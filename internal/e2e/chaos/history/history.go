@@ -46,9 +46,11 @@ type Run struct {
 	Pod     int
 	Request Request
 	Fence   uint64
+	TTL     time.Duration
 	Arrived Time   // arrival of the request at the pod
 	Started Time   // start of the handler
 	Steps   []Time // moments at which the handler worked under its lease
+	Lost    Time   // moment at which the handler found that its lease was lost, or 0
 }
 
 func (r *Run) String() string { return fmt.Sprintf("run %s (pod %d, fence %d)", r.ID, r.Pod, r.Fence) }
@@ -109,6 +111,7 @@ type Fault struct {
 	Span
 	Name       string
 	MayLose    Loss // the exceptions that docs/reference/guarantees.md states for this fault
+	Throttled  bool // the fault only slowed down a pod
 	KilledPods []int
 	Spared     []string      // keys on the shards that had no fault
 	Recovery   time.Duration // time from the repair until all keys and pods had served again

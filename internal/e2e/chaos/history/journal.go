@@ -9,11 +9,12 @@ import (
 )
 
 // An Entry is a line of the journal, a file to which all pods append. It records
-// either the start of a run or a step.
+// the start of a run, a step, or the loss of a lease.
 type Entry struct {
 	Start *Run   `json:",omitempty"`
 	RunID string `json:",omitempty"`
 	Step  Time   `json:",omitempty"`
+	Lost  Time   `json:",omitempty"`
 }
 
 // Append writes e with one unbuffered call, so that it survives the pod. The
@@ -55,6 +56,8 @@ func (j *JournalReader) Update() error {
 		case err != nil: // an empty or truncated line
 		case e.Start != nil:
 			j.Runs, j.byID[e.Start.ID] = append(j.Runs, e.Start), e.Start
+		case e.Lost != 0:
+			j.byID[e.RunID].Lost = e.Lost
 		default:
 			run := j.byID[e.RunID]
 			run.Steps = append(run.Steps, e.Step)

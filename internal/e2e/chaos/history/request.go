@@ -8,7 +8,8 @@ import (
 // Settings of all pods.
 const (
 	TTL            = 2 * time.Second
-	SessionTimeout = 3 * time.Second // replaces the TTL on ZooKeeper
+	SessionTimeout = 3 * time.Second  // replaces the TTL on ZooKeeper
+	DefaultTTL     = 10 * time.Second // of the route Busy
 	Wait           = time.Second
 	StepTime       = 15 * time.Millisecond // pause after each step of a handler
 
@@ -23,6 +24,7 @@ type Route string
 // The routes are named after the feature that they test.
 const (
 	Lock        Route = "lock"
+	Busy        Route = "busy" // a plain lock with the default TTL, whose handlers compute
 	Register    Route = "register"
 	Interrupt   Route = "interrupt"
 	Fallback    Route = "fallback"
@@ -78,6 +80,17 @@ type PodConfig struct {
 	Journal   string            // path of the journal
 	Register  string            // URL of the fenced register
 	Provider  string            // URL of the mock model provider
+}
+
+// TTL returns the time for which a lease on a route lasts without a renewal.
+func (c PodConfig) TTL(route Route) time.Duration {
+	switch {
+	case route != Busy:
+		return TTL
+	case c.Backend == "zookeeper":
+		return SessionTimeout * 2 / 3 // the limit of silence
+	}
+	return DefaultTTL
 }
 
 // Supports reports whether the back end has the feature of a route.

@@ -86,6 +86,7 @@ func routes(p *product, svc *service) http.Handler {
 	}
 	features := map[history.Route][]middleware.Option{
 		history.Lock:       nil,
+		history.Busy:       {middleware.WithTTL(history.DefaultTTL)},
 		history.Register:   nil,
 		history.Interrupt:  {middleware.WithInterrupt(history.Wait)},
 		history.Fallback:   {middleware.WithFallback(memlock.New())},

@@ -20,7 +20,10 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-const lateWriteDelay = 200 * time.Millisecond
+const (
+	lateWriteDelay = 200 * time.Millisecond
+	yieldsPerStep  = 8 // see yield
+)
 
 // A service is the guarded handler of all routes. It works in steps, and each
 // step writes an entry to the journal and an event to the client.
@@ -40,12 +43,35 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	run := s.start(r)
 	w.Header().Set("Content-Type", "text/event-stream")
 	switch run.Request.Route {
+	case history.Busy:
+		s.compute(r.Context(), run)
+		s.stream(r.Context(), w, run)
 	case history.Register:
 		s.swap(r.Context(), w, run)
 	case history.Transaction:
 		s.transact(r.Context(), w, run)
 	default:
 		s.stream(r.Context(), w, run)
+	}
+	if errors.Is(context.Cause(r.Context()), lock.ErrLost) {
+		s.record(history.Entry{RunID: run.ID, Lost: history.Now()})
+	}
+}
+
+// compute keeps the processor busy for longer than the TTL. Concurrent runs take turns, so every
+// other goroutine of the pod waits for all of them.
+func (s *service) compute(ctx context.Context, run *history.Run) {
+	for {
+		now := history.Now()
+		if ctx.Err() != nil || now-run.Started > run.TTL*11/10 {
+			return
+		}
+		s.record(history.Entry{RunID: run.ID, Step: now})
+		for range yieldsPerStep {
+			for start := time.Now(); time.Since(start) < time.Millisecond; {
+			}
+			runtime.Gosched()
+		}
 	}
 }
 
@@ -71,7 +97,7 @@ func (s *service) start(r *http.Request) *history.Run {
 	}
 	lease, _ := lock.From(r.Context())
 	run := &history.Run{
-		ID: rand.Text()[:12], Pod: s.config.Index, Request: req, Fence: lease.Fence(),
+		ID: rand.Text()[:12], Pod: s.config.Index, Request: req, Fence: lease.Fence(), TTL: s.config.TTL(req.Route),
 		Arrived: r.Context().Value(arrivalKey{}).(history.Time), Started: history.Now(),
 	}
 	s.record(history.Entry{Start: run})
@@ -110,7 +136,7 @@ func event(run *history.Run, step int) string {
 // from a sleep, so in a backlog a handler could overtake its cancellation many times.
 // One call of Gosched lets only 61 of up to 256 locally queued goroutines pass.
 func yield() {
-	for range 8 {
+	for range yieldsPerStep {
 		runtime.Gosched()
 	}
 }
