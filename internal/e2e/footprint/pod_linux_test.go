@@ -3,6 +3,7 @@ package main
 import (
 	"bufio"
 	"bytes"
+	"errors"
 	"fmt"
 	"net/http"
 	"os"
@@ -38,12 +39,12 @@ type pod struct {
 	redis *redistest.Server
 }
 
-func startPod(b *testing.B, env ...string) *pod {
+func startPod(b *testing.B, flags ...string) *pod {
 	binary, err := os.Executable()
 	require.NoError(b, err)
 	p := &pod{b: b, redis: redistest.Start(b)}
-	cmd := exec.Command(binary, p.redis.Addr())
-	cmd.Env = append(append(os.Environ(), podEnv+"=1"), env...)
+	cmd := exec.Command(binary, append(flags, p.redis.Addr())...)
+	cmd.Env = append(os.Environ(), podEnv+"=1")
 	p.Process = proctest.Start(b, cmd)
 	p.addr = strings.TrimPrefix(p.WaitFor("listening on "), "listening on ")
 	require.NoError(b, p.chat("all/warm-up", 1, 0))
@@ -57,13 +58,19 @@ func (p *pod) request(path string, tokens int, pause time.Duration) *http.Reques
 	return r
 }
 
+// errUnavailable is a 503 before the answer has started.
+var errUnavailable = errors.New("status 503")
+
 // chat sends a request, and returns an error unless the whole answer arrives.
 func (p *pod) chat(path string, tokens int, pause time.Duration) error {
-	resp, err := (&http.Client{Timeout: 2 * time.Minute}).Do(p.request(path, tokens, pause))
+	resp, err := (&http.Client{Timeout: 3 * time.Minute}).Do(p.request(path, tokens, pause))
 	if err != nil {
 		return err
 	}
 	defer resp.Body.Close()
+	if resp.StatusCode == http.StatusServiceUnavailable {
+		return fmt.Errorf("%s: %w\n%.1000s", path, errUnavailable, p.Output())
+	}
 	got, lines := 0, bufio.NewScanner(resp.Body)
 	for lines.Scan() {
 		got += bytes.Count(lines.Bytes(), []byte(`"content"`))

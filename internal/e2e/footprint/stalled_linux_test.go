@@ -16,10 +16,11 @@ import (
 // BenchmarkStalledClients fails if a pod would exceed a memory cap of 1 GiB, or if it rejects
 // small requests while other clients stall.
 func BenchmarkStalledClients(b *testing.B) {
+	b.Setenv("GOMEMLIMIT", "900MiB") // applies to the pods
 	scenario := func(name string, stall func(*pod)) {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
-				p := startPod(b, "GOMEMLIMIT=900MiB")
+				p := startPod(b)
 				stall(p)
 				for i := range 20 {
 					require.NoError(b, p.chat(fmt.Sprint("all/small-", i), 10, 10*time.Millisecond))

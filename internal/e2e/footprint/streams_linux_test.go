@@ -1,8 +1,10 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -13,21 +15,54 @@ import (
 // BenchmarkStreams measures concurrent answers without a guard and with all features. It alternates
 // between two pods, and reports the median ratio of their CPU times.
 func BenchmarkStreams(b *testing.B) {
-	for _, load := range []struct{ streams, tokens int }{{200, 300}, {1000, 300}, {100, 3000}} {
-		b.Run(fmt.Sprintf("%dx%d", load.streams, load.tokens), func(b *testing.B) {
-			plain, guarded := startPod(b), startPod(b)
-			var ratios []float64
+	for _, handler := range []struct{ name, path string }{{"empty", ""}, {"sdk", "sdk/"}} {
+		for _, load := range []struct{ streams, tokens int }{{200, 300}, {1000, 300}, {100, 3000}} {
+			b.Run(fmt.Sprintf("%s/%dx%d", handler.name, load.streams, load.tokens), func(b *testing.B) {
+				model := startPod(b).addr
+				plain, guarded := startPod(b, "-model", model), startPod(b, "-model", model)
+				var ratios []float64
+				for b.Loop() {
+					chats := fmt.Sprint("/", len(ratios), "-")
+					baseline := plain.stream(handler.path+"none"+chats, load.streams, load.tokens)
+					withGuard := guarded.stream(handler.path+"all"+chats, load.streams, load.tokens)
+					ratios = append(ratios, withGuard.Seconds()/baseline.Seconds())
+				}
+				guarded.requireNoWarning()
+				slices.Sort(ratios)
+				b.ReportMetric(ratios[len(ratios)/2], "CPU-ratio")
+				b.ReportMetric(plain.peakMiB(), "plain-RSS-MiB")
+				b.ReportMetric(guarded.peakMiB(), "RSS-MiB")
+				b.ReportMetric(guarded.redisMiB()/float64(len(ratios)), "Redis-MiB")
+			})
+		}
+	}
+}
+
+// BenchmarkOverload starts 3,000 chats within five seconds, which is far more than two cores can
+// relay in time. New chats can get a 503, but every answer that has started must be complete.
+func BenchmarkOverload(b *testing.B) {
+	const chats, within = 3000, 5 * time.Second
+	for _, locker := range []string{"redislock", "redsynclock"} {
+		b.Run(locker, func(b *testing.B) {
 			for b.Loop() {
-				chats := fmt.Sprint("/", len(ratios), "-")
-				baseline := plain.stream("none"+chats, load.streams, load.tokens)
-				ratios = append(ratios, guarded.stream("all"+chats, load.streams, load.tokens).Seconds()/baseline.Seconds())
+				p := startPod(b, "-model", startPod(b).addr, fmt.Sprint("-redsync=", locker == "redsynclock"))
+				results := make([]error, chats)
+				var clients sync.WaitGroup
+				for i := range chats {
+					clients.Go(func() {
+						time.Sleep(within * time.Duration(i) / chats)
+						results[i] = p.chat(fmt.Sprint("sdk/all/", i), 300, 20*time.Millisecond)
+					})
+				}
+				clients.Wait()
+				notServed := slices.DeleteFunc(results, func(err error) bool { return err == nil })
+				b.ReportMetric(float64(chats-len(notServed)), "served")
+				failed := slices.DeleteFunc(notServed, func(err error) bool { return errors.Is(err, errUnavailable) })
+				if len(failed) > 0 {
+					b.Fatalf("%d chats have failed, for example %v", len(failed), failed[0])
+				}
+				require.NotContains(b, p.Output(), "backend unavailable")
 			}
-			guarded.requireNoWarning()
-			slices.Sort(ratios)
-			b.ReportMetric(ratios[len(ratios)/2], "CPU-ratio")
-			b.ReportMetric(plain.peakMiB(), "plain-RSS-MiB")
-			b.ReportMetric(guarded.peakMiB(), "RSS-MiB")
-			b.ReportMetric(guarded.redisMiB()/float64(len(ratios)), "Redis-MiB")
 		})
 	}
 }
