@@ -320,13 +320,15 @@ func (o *outage) observe(ctx context.Context, e lock.Event) {
 	o.mu.Lock()
 	switch e.(type) {
 	case lock.BackendFailed:
-		if o.failing++; o.failing == 1 {
+		o.failing++
+		if o.failing == 1 {
 			o.since = time.Now()
 		} else {
 			e = nil
 		}
 	case lock.BackendRecovered:
-		if o.failing--; o.failing == 0 {
+		o.failing--
+		if o.failing == 0 {
 			e = lock.BackendRecovered{Backend: o.server, After: time.Since(o.since)}
 		} else {
 			e = nil
