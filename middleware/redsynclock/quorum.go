@@ -1,0 +1,93 @@
+package redsynclock
+
+import (
+	"errors"
+	"sync"
+
+	"github.com/go-redsync/redsync/v4"
+)
+
+// A quorum is the servers of a Locker. [New] makes a quorum of one.
+type quorum []*server
+
+// blockedBy reports whether no majority is left without n of the servers.
+func (q quorum) blockedBy(n int) bool { return len(q)-n <= len(q)/2 }
+
+// err returns an error if the reachable servers are not a majority.
+func (q quorum) err() error {
+	var errs []error
+	for _, srv := range q {
+		if err := srv.health.Err(); err != nil {
+			errs = append(errs, err)
+		}
+	}
+	if q.blockedBy(len(errs)) {
+		return errors.Join(errs...)
+	}
+	return nil
+}
+
+// callAll runs command on all servers concurrently. It fails unless a majority replies.
+func callAll[T any](q quorum, command func(*server) (T, error)) ([]T, error) {
+	if len(q) == 1 {
+		reply, err := command(q[0])
+		return []T{reply}, err
+	}
+	var (
+		wg      sync.WaitGroup
+		mu      sync.Mutex
+		replies []T
+		errs    []error
+	)
+	for _, srv := range q {
+		wg.Go(func() {
+			reply, err := command(srv)
+			mu.Lock()
+			defer mu.Unlock()
+			if err != nil {
+				errs = append(errs, err)
+			} else {
+				replies = append(replies, reply)
+			}
+		})
+	}
+	wg.Wait()
+	if q.blockedBy(len(errs)) {
+		return nil, errors.Join(errs...)
+	}
+	return replies, nil
+}
+
+// votes counts the servers on which a redsync operation did not succeed.
+type votes struct{ taken, expired, failed int }
+
+// countVotes walks the error tree itself, because errors.As finds only the first match.
+func countVotes(err error) (v votes) {
+	switch err := err.(type) {
+	case interface{ Unwrap() []error }:
+		for _, part := range err.Unwrap() {
+			p := countVotes(part)
+			v = votes{v.taken + p.taken, v.expired + p.expired, v.failed + p.failed}
+		}
+	case *redsync.ErrTaken:
+		v.taken = len(err.Nodes)
+	case *redsync.ErrNodeTaken:
+		v.taken = 1
+	case *redsync.RedisError:
+		v.failed = 1
+	default:
+		if errors.Is(err, redsync.ErrLockAlreadyExpired) {
+			v.expired = 1
+		}
+	}
+	return v
+}
+
+// asJoined converts the go-multierror of an older redsync to the error of a newer one. The text of
+// the former takes several lines even for one server.
+func asJoined(err error) error {
+	if list, ok := err.(interface{ WrappedErrors() []error }); ok {
+		return errors.Join(list.WrappedErrors()...)
+	}
+	return err
+}
