@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
-	"github.com/redis/go-redis/v9/maintnotifications"
 
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
@@ -38,7 +37,6 @@ func (cr *connector) connect(ctx context.Context) (*connection, error) {
 	client := cr.endpoint.NewClient(2, func(o *redis.Options) {
 		o.DialTimeout = max(cr.timeout, dialTimeout)
 		o.Dialer = dialUntil(ctx, o.Dialer)
-		o.MaintNotificationsConfig.EndpointType = maintnotifications.EndpointTypeNone // saves a DNS lookup
 	})
 	conn := &connection{connector: cr, client: client, sender: client}
 	ping, info := redis.NewCmd(ctx, "ping"), redis.NewInfoCmd(ctx, "info", "memory")
