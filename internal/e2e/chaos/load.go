@@ -187,12 +187,11 @@ func (l *load) startPayments(random *rand.Rand) {
 	pace(steps * history.StepTime * 2 / 3)
 }
 
-// saturate runs handlers that compute on one pod, and waits for them. On a throttled pod, a goroutine
-// then waits for the processor for about 3 % of the TTL.
+// saturate runs handlers that compute on one pod, and waits for them.
 func (l *load) saturate(random *rand.Rand, pod int, ttl time.Duration) {
 	var clients sync.WaitGroup
 	c := &client{load: l}
-	for range ttl / (160 * time.Millisecond) {
+	for range ttl / (100 * time.Millisecond) {
 		name := fmt.Sprint("busy-", random.Uint64())
 		req := history.Request{Route: history.Busy, Key: name, User: "ann", Body: history.Body{Text: name, Steps: 1}}
 		clients.Go(func() {

@@ -20,10 +20,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-const (
-	lateWriteDelay = 200 * time.Millisecond
-	yieldsPerStep  = 8 // see yield
-)
+const lateWriteDelay = 200 * time.Millisecond
 
 // A service is the guarded handler of all routes. It works in steps, and each
 // step writes an entry to the journal and an event to the client.
@@ -59,18 +56,26 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 // compute keeps the processor busy for longer than the TTL. Concurrent runs take turns, so every
-// other goroutine of the pod waits for all of them.
+// other goroutine of the pod waits for all of them. A run skips its turn if that wait has reached 7 %
+// of the TTL, so that the wait does not depend on the machine.
 func (s *service) compute(ctx context.Context, run *history.Run) {
+	const (
+		turn         = 3 * time.Millisecond
+		turnsPerStep = 4 // about as many as a renewal needs
+	)
+	var waited time.Duration
 	for {
 		now := history.Now()
 		if ctx.Err() != nil || now-run.Started > run.TTL*11/10 {
 			return
 		}
 		s.record(history.Entry{RunID: run.ID, Step: now})
-		for range yieldsPerStep {
-			for start := time.Now(); time.Since(start) < time.Millisecond; {
+		for range turnsPerStep {
+			for start := time.Now(); waited < run.TTL*7/100 && time.Since(start) < turn; {
 			}
+			yielded := time.Now()
 			runtime.Gosched()
+			waited = time.Since(yielded)
 		}
 	}
 }
@@ -136,7 +141,7 @@ func event(run *history.Run, step int) string {
 // from a sleep, so in a backlog a handler could overtake its cancellation many times.
 // One call of Gosched lets only 61 of up to 256 locally queued goroutines pass.
 func yield() {
-	for range yieldsPerStep {
+	for range 8 {
 		runtime.Gosched()
 	}
 }
