@@ -86,8 +86,11 @@ func (b *backend) observeStores(ctx context.Context, e lock.Event) {
 		b.observerOf(e.Backend)(ctx, e)
 	case lock.Degraded:
 		once := new(sync.Once)
-		if strings.Contains(e.Err.Error(), "maxmemory-policy is") {
+		switch text := e.Err.Error(); {
+		case strings.Contains(text, "maxmemory-policy is"):
 			once = &b.warnings.eviction
+		case strings.Contains(text, "the hooks of go-redis"):
+			once = &b.warnings.hooks
 		}
 		b.warnings.warn(ctx, once, storeError{e.Err})
 	default:
