@@ -9,8 +9,9 @@ const (
 	// maxRound is the processor time in which each stream should run once.
 	maxRound = 100 * time.Millisecond
 
-	// maxBurstGap is the longest time between two writes of one burst.
-	maxBurstGap = time.Millisecond
+	// maxBurstGap is the longest time between two writes of one burst. It is the scheduler's time
+	// slice, because the operating system can interrupt a burst.
+	maxBurstGap = 10 * time.Millisecond
 )
 
 // A Burst keeps the streams of an overloaded process from starving its renewals.
