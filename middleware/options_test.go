@@ -10,7 +10,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -104,7 +103,7 @@ func TestOptionsReachTheLocker(t *testing.T) {
 func TestMismatchedSetUpsWarn(t *testing.T) {
 	server := redistest.Start(t)
 	store := sitetest.OpenLocks(t, server)
-	mutexes, err := redsynclock.New(server.Client(), redsynclock.WithTimeout(testkit.LongTimeout))
+	mutexes, err := redsynclock.New(server.Client())
 	require.NoError(t, err)
 	defer mutexes.Close()
 	problems := func(locks lock.Locker, opts ...middleware.Option) string {

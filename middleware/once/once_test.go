@@ -54,7 +54,7 @@ func eachLocker(t *testing.T, test func(t *testing.T, a, b lock.Locker)) {
 		t.Parallel()
 		server := redistest.Start(t)
 		open := func() lock.Locker {
-			locks, err := redsynclock.New(server.Client(), redsynclock.WithTimeout(testkit.LongTimeout))
+			locks, err := redsynclock.New(server.Client())
 			require.NoError(t, err)
 			t.Cleanup(func() { assert.NoError(t, locks.Close()) })
 			return locks

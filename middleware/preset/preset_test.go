@@ -17,7 +17,6 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -39,7 +38,7 @@ var (
 )
 
 func openRedsync(t *testing.T, client *redis.Client, opts ...redsynclock.Option) lock.Locker {
-	locks, err := redsynclock.New(client, append(opts, redsynclock.WithTimeout(testkit.LongTimeout))...)
+	locks, err := redsynclock.New(client, opts...)
 	require.NoError(t, err)
 	t.Cleanup(func() { assert.NoError(t, locks.Close()) })
 	return locks

@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -70,7 +69,7 @@ func shutDownPod(srv *http.Server, locks *redislock.Locker, rdb *redis.Client) e
 
 func TestDocumentedShutdownFinishesRequests(t *testing.T) {
 	rdb := redis.NewClient(&redis.Options{Addr: redistest.Start(t).Addr()})
-	locks, err := redislock.New(rdb, redislock.WithTimeout(testkit.LongTimeout))
+	locks, err := redislock.New(rdb)
 	require.NoError(t, err)
 	draining := make(chan struct{})
 	srv := httptest.NewServer(httplock.New(locks, keyfuncs.Const("k"))(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -11,7 +11,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -35,7 +34,7 @@ func resumeRoutes(mux *http.ServeMux, locks *redislock.Locker, user keyfuncs.Fun
 }
 
 func TestDocumentedResumeRoutes(t *testing.T) {
-	locks, err := redislock.New(redistest.Start(t).Client(), redislock.WithTimeout(testkit.LongTimeout))
+	locks, err := redislock.New(redistest.Start(t).Client())
 	require.NoError(t, err)
 	defer locks.Close()
 	mux := http.NewServeMux()

@@ -52,8 +52,8 @@ func TestRetryWaitsForTheKeyOnlyIfTheFirstAttemptHasLostIt(t *testing.T) {
 	for range 3 {
 		clients = append(clients, closing(redis.NewClient(&redis.Options{Addr: redistest.Start(t).Addr()}), nil)(t))
 	}
-	redisOptions := []redislock.Option{redislock.WithTimeout(testkit.LongTimeout), redislock.WithRestartGrace(0)}
-	redsyncTimeout, memory := redsynclock.WithTimeout(testkit.LongTimeout), memlock.New()
+	redisOptions := []redislock.Option{redislock.WithRestartGrace(0)}
+	memory := memlock.New()
 	zookeeper := sync.OnceValue(func() string { return zktest.Start(t).Addr() })
 
 	// If a Locker cannot report its holder's fence, the first attempt counts as alive for one TTL.
@@ -66,11 +66,11 @@ func TestRetryWaitsForTheKeyOnlyIfTheFirstAttemptHasLostIt(t *testing.T) {
 		"pglock":           {longTTL, func() inspectable { return closing(pglock.New(pool, pglock.WithTimeout(testkit.LongTimeout)))(t) }},
 		"redislock":        {longTTL, func() inspectable { return closing(redislock.New(clients[0], redisOptions...))(t) }},
 		"redislock quorum": {longTTL, func() inspectable { return closing(redislock.NewQuorum(clients, redisOptions...))(t) }},
-		"redsynclock":      {longTTL, func() inspectable { return closing(redsynclock.New(clients[0], redsyncTimeout))(t) }},
+		"redsynclock":      {longTTL, func() inspectable { return closing(redsynclock.New(clients[0]))(t) }},
 		"zklock": {longTTL, func() inspectable {
 			return closing(zklock.New([]string{zookeeper()}, zklock.WithTimeout(testkit.LongTimeout)))(t)
 		}},
-		"redsynclock quorum": {shortTTL, func() inspectable { return closing(redsynclock.NewQuorum(clients, redsyncTimeout))(t) }},
+		"redsynclock quorum": {shortTTL, func() inspectable { return closing(redsynclock.NewQuorum(clients))(t) }},
 		"wrapped Locker":     {shortTTL, func() inspectable { return struct{ inspectable }{memory} }},
 	} {
 		first, second := c.open(), c.open()
