@@ -51,13 +51,17 @@ func (ls *lease) maintain() {
 
 	// A short lease needs time for a second attempt.
 	validUntil := ValidUntil(renewed, ls.claim.TTL)
-	ctx, cancel := ls.locker.witness.WithTimeout(ls.locker.lifetime, min(time.Until(validUntil)/2, ls.locker.config.Timeout))
+	timeout := min(time.Until(validUntil)/2, ls.locker.config.Timeout)
+	ctx, cancel := ls.locker.witness.WithTimeout(ls.locker.lifetime, timeout)
 	defer cancel()
 	if time.Since(renewed) >= ls.claim.TTL/3 {
 		ls.renew(ctx, validUntil)
 	}
 	if ls.ctx.Err() == nil && ctx.Err() == nil {
+		// The lag must not let this call delay the next renewal.
+		giveUp := time.AfterFunc(max(timeout, time.Until(renewed.Add(ls.claim.TTL/3))), cancel)
 		ls.checkInterrupt(ctx)
+		giveUp.Stop()
 	}
 
 	ls.mu.Lock()

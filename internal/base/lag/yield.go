@@ -7,7 +7,7 @@ import (
 
 const (
 	// maxRound is the processor time in which each stream should run once.
-	maxRound = 100 * time.Millisecond
+	maxRound = 25 * time.Millisecond
 
 	// maxBurstGap is the longest time between two writes of one burst. It is the scheduler's time
 	// slice, because the operating system can interrupt a burst.
