@@ -78,6 +78,8 @@ type trackedConn struct {
 	socket syscall.RawConn // polled by go-redis to detect a closed connection
 	once   sync.Once
 
+	handshakeErr atomic.Pointer[error] // the error for which checkHandshake has closed the connection
+
 	// Times and durations in nanoseconds: see checkSilence.
 	sent           atomic.Int64 // first write without a reply, or 0
 	received       atomic.Int64 // latest reply, or else the dial
@@ -126,6 +128,9 @@ func (c *trackedConn) Write(b []byte) (int, error) {
 }
 
 func (c *trackedConn) Read(b []byte) (int, error) {
+	if err := c.handshakeErr.Load(); err != nil { // go-redis ignores the error of its first read
+		return 0, *err
+	}
 	n, err := c.Conn.Read(b)
 	if n > 0 {
 		at := now()
@@ -143,8 +148,18 @@ func (c *trackedConn) Read(b []byte) (int, error) {
 // to every new connection of a stall, so it cannot wait for the collection of the [connHandle].
 func (c *trackedConn) checkHandshake(err error) {
 	if err != nil && c.sent.Load() != 0 && c.firstRoundTrip.Load() == 0 {
+		failure := err // only a failure allocates
+		c.handshakeErr.CompareAndSwap(nil, &failure)
 		c.abort()
 	}
+}
+
+// SetReadDeadline succeeds after a failed handshake, so that Read can return that failure.
+func (c *trackedConn) SetReadDeadline(t time.Time) error {
+	if c.handshakeErr.Load() != nil {
+		return nil
+	}
+	return c.Conn.SetReadDeadline(t)
 }
 
 // checkSilence ignores timeouts that say nothing about other connections: those of a
