@@ -8,7 +8,8 @@
 //
 // A client marks the attempts of one request with the same Idempotency-Key header
 // (draft-ietf-httpapi-idempotency-key-header). [WithUnkeyed] also records requests
-// without that header. docs/reference/retries.md lists what a retry gets in each situation.
+// without that header. The manual lists what a retry gets in each situation:
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/retries.md.
 //
 // # Guarantees
 //
