@@ -59,7 +59,13 @@ type call struct {
 	ctx      context.Context
 	cmds     []redis.Cmder
 	done     chan struct{} // closed when cmds have their results
-	repeated bool
+	failedAt time.Time     // the first failure of a connection during the call, or zero
+}
+
+// mayRepeat reports whether the call gets another attempt after a connection has failed whose login
+// began at the given time. A connection from before the call's first failure can have the same cause.
+func (c *call) mayRepeat(login time.Time) bool {
+	return c.ctx.Err() == nil && (c.failedAt.IsZero() || login.Before(c.failedAt))
 }
 
 func (c *call) fail(err error) {
@@ -71,6 +77,8 @@ func (c *call) fail(err error) {
 type worker struct {
 	wake     chan bool  // true to collect a batch, and false to end
 	watchdog *lag.Timer // calls markOverdue; must not be used with batcher.mu held
+
+	login time.Time // the start of the login
 
 	// started and replied belong to the latest login or round trip.
 	started, replied time.Time
@@ -189,6 +197,7 @@ func (b *batcher) run(w *worker, delay time.Duration) {
 	}
 	timeout := b.connector.timeout
 	w.start(max(timeout, replyTimeout/maxWorkers)) // hanging logins must not use up the workers
+	w.login = w.started
 	conn, err := b.connector.connect(b.lifetime)
 	w.watchdog.Stop()
 	b.finishLogin(w, err)
@@ -253,14 +262,28 @@ func (b *batcher) finishLogin(w *worker, err error) {
 		b.failingSince = cmp.Or(b.failingSince, w.started)
 		b.nextLogin = w.started.Add(lockcore.ProbeInterval(b.failingSince) / 2)
 		if b.workers == b.overdue {
-			b.failQueue(err)
+			b.failWaiting(w, err)
 		}
 	}
 	b.dispatch()
 }
 
+// failWaiting fails the queued calls after the failed login of w. A repeated call stays in the
+// queue if that login began before the call's own failure.
+func (b *batcher) failWaiting(w *worker, err error) {
+	var again []*call
+	for _, c := range b.queue {
+		if !c.failedAt.IsZero() && c.mayRepeat(w.login) {
+			again = append(again, c)
+		} else {
+			c.fail(err)
+		}
+	}
+	b.queue = again
+}
+
 // finishRoundTrip completes the calls of a batch. The server can have closed an idle connection,
-// so a call that needs a new connection returns to the queue once.
+// so a call that needs a new connection returns to the queue until it has had one.
 func (b *batcher) finishRoundTrip(w *worker, batch []*call, opened time.Time) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -269,8 +292,8 @@ func (b *batcher) finishRoundTrip(w *worker, batch []*call, opened time.Time) {
 	for _, c := range batch {
 		failed := needsNewConnection(firstError(c.cmds))
 		broken = broken || failed
-		if failed && !c.repeated && c.ctx.Err() == nil {
-			c.repeated = true
+		if failed && c.mayRepeat(w.login) {
+			c.failedAt = cmp.Or(c.failedAt, time.Now())
 			again = append(again, c)
 		} else {
 			close(c.done)

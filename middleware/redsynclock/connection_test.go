@@ -83,6 +83,39 @@ func TestClosedConnectionsFailNoRequest(t *testing.T) {
 	require.NoError(t, lockOnce(t, l, "key"))
 }
 
+// A login that began before the connections were closed must not use up a call's repetition.
+func TestLoginFromBeforeAFailureFailsNoRequest(t *testing.T) {
+	t.Parallel()
+	srv := redistest.Start(t)
+	proxy := redistest.NewProxy(t, srv.Addr())
+	var dials atomic.Int64
+	dialling, cut := make(chan struct{}), make(chan struct{})
+	l := open(t, dialWith(t, &redis.Options{Addr: srv.Addr(), Dialer: func(ctx context.Context, network, addr string) (net.Conn, error) {
+		switch dials.Add(1) {
+		case 1:
+			addr = proxy.Addr()
+		case 2:
+			close(dialling)
+			<-cut
+			return nil, net.ErrClosed
+		}
+		return new(net.Dialer).DialContext(ctx, network, addr)
+	}}), redsynclock.WithTimeout(time.Hour))
+	require.NoError(t, lockOnce(t, l, "warm-up"))
+
+	proxy.DropReplies(true)
+	first, second := make(chan error, 1), make(chan error, 1)
+	go func() { first <- lockOnce(t, l, "first") }()
+	require.Eventually(t, func() bool { return len(srv.Keys(prefix+"first")) == 1 }, patience, time.Millisecond)
+	go func() { second <- lockOnce(t, l, "second") }()
+	<-dialling
+	proxy.CutAll()
+	time.Sleep(100 * time.Millisecond) // The test passes with either order, but this one shows the fault.
+	close(cut)
+	assert.NoError(t, <-first)
+	<-second // This call has waited only for the failed login, so it can fail.
+}
+
 func TestSilentConnectionsFailOneRequestAtMost(t *testing.T) {
 	t.Parallel()
 	l, _, proxy := openWithConnections(t, 6)
