@@ -139,8 +139,8 @@ func (s *service) chat(w http.ResponseWriter, _ *http.Request) {
 	fmt.Fprintf(w, `data: {"choices":[{"delta":{"content":"run %d"}}]}`+"\n\n", s.runs.Add(1))
 	_ = http.NewResponseController(w).Flush()
 	time.Sleep(200 * time.Millisecond)
-	fmt.Fprintf(w, `data: {"choices":[{"delta":{},"finish_reason":"stop"}],"usage":{"prompt_tokens":0,"completion_tokens":%d,"total_tokens":%[1]d}}`+
-		"\n\ndata: [DONE]\n\n", tokensPerRun)
+	fmt.Fprintf(w, `data: {"choices":[{"delta":{},"finish_reason":"stop"}],"usage":{"prompt_tokens":1,"completion_tokens":%d,"total_tokens":%d}}`+
+		"\n\ndata: [DONE]\n\n", tokensPerRun-1, tokensPerRun)
 }
 
 func TestStallFailsNoRequestAndLosesNothing(t *testing.T) {
