@@ -187,6 +187,10 @@ func TestQuorumDataLossFencesTheOldHolder(t *testing.T) {
 	const ttl = 3 * time.Second
 	servers := redistest.StartMasters(t, 5)
 	older := acquire(t, openQuorum(t, addrsOf(servers)), "key", lock.Options{TTL: ttl})
+	// Acquire returns with a majority. A slower command could lock a server after its restart.
+	for _, s := range servers {
+		eventually(t, func() bool { return s.Client().Exists(t.Context(), lockKey("key")).Val() == 1 })
+	}
 	for _, s := range servers[:3] {
 		s.Restart()
 	}
