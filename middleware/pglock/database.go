@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -22,9 +21,6 @@ import (
 // connectTimeout applies if the application sets none. An attempt to connect continues
 // after its caller has timed out, so later calls work even if connecting is slow.
 const connectTimeout = 5 * time.Second
-
-// nearRoundTrip is more than a statement takes on a server in the same zone.
-const nearRoundTrip = 2 * time.Millisecond
 
 // Settings for one transaction. Session settings would not work behind PgBouncer.
 const (
@@ -67,7 +63,6 @@ type database struct {
 	timeout   time.Duration
 	health    *lockcore.Health
 	stopProbe context.CancelFunc
-	near      atomic.Bool // whether a statement has succeeded within nearRoundTrip
 
 	mu                     sync.Mutex
 	lastReply, lastFailure time.Time // ends of the latest successful and failed statements
@@ -126,13 +121,9 @@ func (db *database) query(ctx context.Context, s statement, read func(pgx.Rows) 
 	if err := db.health.Err(); err != nil {
 		return err
 	}
-	start := time.Now()
 	err := db.withConn(ctx, cmp.Or(s.timeout, db.timeout), func(ctx context.Context, conn *pgx.Conn) error {
 		return s.run(ctx, conn, read, args...)
 	})
-	if err == nil && time.Since(start) < nearRoundTrip {
-		db.near.Store(true)
-	}
 	if !errors.Is(ctx.Err(), context.Canceled) {
 		db.report(ctx, s, err)
 	}

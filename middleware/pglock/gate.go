@@ -20,19 +20,6 @@ func newGate(n int) gate {
 	return func(ctx context.Context) (func(), error) { return leave, slots.Acquire(ctx, 1) }
 }
 
-// newDistanceGate returns a gate that admits two concurrent statements, so that a call need not wait
-// for the previous round trip. If the server is near, it admits one, because that needs fewer commits.
-func newDistanceGate(db *database) gate {
-	slots := semaphore.NewWeighted(2)
-	return func(ctx context.Context) (func(), error) {
-		weight := int64(1)
-		if db.near.Load() {
-			weight = 2
-		}
-		return func() { slots.Release(weight) }, slots.Acquire(ctx, weight)
-	}
-}
-
 // limit returns a gate that uses at most n of the slots of g.
 func (g gate) limit(n int) gate {
 	outer := newGate(n)
