@@ -208,18 +208,16 @@ func HooksOf[C redis.Client | redis.ClusterClient](client *C) func() []redis.Hoo
 		return nil
 	}
 	load, ok := state.Type().MethodByName("Load")
-	if !ok || load.Type.Out(0).Kind() != reflect.Pointer {
+	if !ok || load.Type.Out(0).Kind() != reflect.Pointer || load.Type.Out(0).Elem().Kind() != reflect.Struct {
 		return nil
 	}
-	snapshot := load.Type.Out(0).Elem()
-	if list := field(reflect.Zero(snapshot), "slice"); !list.IsValid() || list.Type() != reflect.TypeFor[[]redis.Hook]() {
+	list, ok := load.Type.Out(0).Elem().FieldByName("slice")
+	embedded := len(list.Index) > 1 // the offset would then refer to another struct
+	if !ok || embedded || list.Type != reflect.TypeFor[[]redis.Hook]() {
 		return nil
 	}
 	current := (*atomic.Pointer[struct{}])(state.UnsafePointer())
-	return func() []redis.Hook {
-		list := reflect.NewAt(snapshot, unsafe.Pointer(current.Load())).Elem().FieldByName("slice")
-		return *(*[]redis.Hook)(list.Addr().UnsafePointer())
-	}
+	return func() []redis.Hook { return *(*[]redis.Hook)(unsafe.Add(unsafe.Pointer(current.Load()), list.Offset)) }
 }
 
 // CheckHooks returns the warning for a client whose hooks [HooksOf] cannot read, and otherwise nil.
