@@ -7,7 +7,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -18,7 +17,7 @@ import (
 func TestFallbackSwitchWaitsForTheRunningHandler(t *testing.T) {
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
-	s := serve(t, newClient(t, proxy.Addr()), testkit.LongTimeout, middleware.WithFallback(memlock.New()), middleware.WithWait(10*time.Second), middleware.WithTTL(10*time.Second))
+	s := serve(t, newClient(t, proxy.Addr()), middleware.WithFallback(memlock.New()), middleware.WithWait(10*time.Second), middleware.WithTTL(10*time.Second))
 	started, finish := make(chan struct{}, 3), make(chan struct{})
 	t.Cleanup(func() { close(finish) })
 	s.work = func(key string) {

@@ -14,7 +14,6 @@ import (
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
@@ -79,9 +78,9 @@ func TestFallbacksInALongOutage(t *testing.T) {
 		t.Cleanup(func() { _ = c.Close() })
 		return c
 	}
-	none := serve(t, client(0), redisconn.DefaultTimeout)
-	local := serve(t, client(1), redisconn.DefaultTimeout, middleware.WithFallback(memlock.New()))
-	unlocked := serve(t, client(2), redisconn.DefaultTimeout, middleware.WithFallback(lock.Open))
+	none := serve(t, client(0))
+	local := serve(t, client(1), middleware.WithFallback(memlock.New()))
+	unlocked := serve(t, client(2), middleware.WithFallback(lock.Open))
 	services := map[string]*service{"none": none, "local": local, "open": unlocked}
 	const keys = 3 // few keys, so that some requests wait
 	loads := make(map[string]*load)
@@ -137,7 +136,7 @@ func TestFallbacksInALongOutage(t *testing.T) {
 func TestFailoverUnderLoad(t *testing.T) {
 	t.Parallel()
 	sentinel := redistest.StartSentinel(t)
-	s := serve(t, sentinel.Client(), redisconn.DefaultTimeout)
+	s := serve(t, sentinel.Client())
 	began := time.Now()
 	l := s.load(200, 50)
 	requireServed(t, l, began.Add(500*time.Millisecond))
@@ -172,7 +171,7 @@ func TestOutageUnderLoad(t *testing.T) {
 		t.Run(f.name, func(t *testing.T) {
 			server := redistest.Start(t)
 			proxy := redistest.NewProxy(t, server.Addr())
-			s := serve(t, newClient(t, proxy.Addr()), redisconn.DefaultTimeout)
+			s := serve(t, newClient(t, proxy.Addr()))
 			began := time.Now()
 			l := s.load(200, 50)
 			requireServed(t, l, began.Add(500*time.Millisecond))

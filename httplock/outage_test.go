@@ -14,7 +14,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/base"
-	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
@@ -159,7 +158,7 @@ func requireServed(t *testing.T, l *load, by time.Time) {
 func TestFlappingUnderLoad(t *testing.T) {
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
-	s := serve(t, newClient(t, proxy.Addr()), redisconn.DefaultTimeout)
+	s := serve(t, newClient(t, proxy.Addr()))
 	l := s.load(200, 50)
 	began := time.Now()
 	for i := range 10 {
@@ -183,7 +182,7 @@ func TestContentionIsNotAnOutage(t *testing.T) {
 	server := redistest.Start(t)
 	for name, wait := range map[string]time.Duration{"no wait": 0, "a short wait": 20 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
-			s := serve(t, newClient(t, server.Addr()), testkit.LongTimeout, middleware.WithWait(wait))
+			s := serve(t, newClient(t, server.Addr()), middleware.WithWait(wait))
 			l := s.load(1000, 1)
 			time.Sleep(2 * time.Second)
 			l.stop()

@@ -37,10 +37,10 @@ type service struct {
 	staleFences int               // handlers whose fence did not rise
 }
 
-func serve(t testing.TB, client redis.UniversalClient, timeout time.Duration, opts ...middleware.Option) *service {
+func serve(t testing.TB, client redis.UniversalClient, opts ...middleware.Option) *service {
 	t.Helper()
 	quiet := func(context.Context, lock.Event) {}
-	locks, err := redislock.New(client, redislock.WithObserver(quiet), redislock.WithTimeout(timeout))
+	locks, err := redislock.New(client, redislock.WithObserver(quiet))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, locks.Close()) })
 	s := &service{t: t, locks: locks, running: make(map[string]int), fences: make(map[string]uint64)}

@@ -12,7 +12,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"go.uber.org/goleak"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -60,7 +59,7 @@ func TestTwoProcessesPayOneOrderSequentially(t *testing.T) {
 			srv.Kill()
 			var pods [2]*proctest.Process
 			for i := range pods {
-				pods[i] = start(t, "-redis", srv.Addr(), "-locker", kind, "-redis-timeout", testkit.LongTimeout.String())
+				pods[i] = start(t, "-redis", srv.Addr(), "-locker", kind, "-redis-timeout", "500ms")
 				pods[i].WaitFor("waiting for Redis")
 			}
 			srv.Restart()

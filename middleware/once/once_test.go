@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/base"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
@@ -31,7 +30,7 @@ import (
 func openPostgres(t testing.TB, db string) lock.Locker {
 	pool := pgtest.Pool(t, db)
 	require.NoError(t, pglock.Migrate(t.Context(), pool))
-	locks, err := pglock.New(pool, pglock.WithTimeout(testkit.LongTimeout))
+	locks, err := pglock.New(pool)
 	require.NoError(t, err)
 	t.Cleanup(func() { assert.NoError(t, locks.Close()) })
 	return locks

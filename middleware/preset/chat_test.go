@@ -70,7 +70,7 @@ func eachChatBackend(t *testing.T, test func(*testing.T, chatBackend)) {
 		db := pgtest.Pool(t, pgtest.Start(t).URL("postgres"))
 		require.NoError(t, pglock.Migrate(t.Context(), db))
 		return func(*redistest.Server) lock.Locker {
-			l, err := pglock.New(db, pglock.WithTimeout(testkit.LongTimeout))
+			l, err := pglock.New(db)
 			require.NoError(t, err)
 			t.Cleanup(func() { assert.NoError(t, l.Close()) })
 			return l

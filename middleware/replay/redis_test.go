@@ -13,7 +13,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -55,7 +54,7 @@ func TestNumberOfRedisCommands(t *testing.T) {
 }
 
 func TestConcurrentLookupsOfOneRecordAreShared(t *testing.T) {
-	locks, proxy, server := proxiedLocks(t, redislock.WithTimeout(testkit.LongTimeout))
+	locks, proxy, server := proxiedLocks(t)
 	s := serve(t, setup{locks: locks, handler: counting()})
 	s.get(key("k"))
 	proxy.Delay(50 * time.Millisecond) // Other requests arrive during a lookup.
@@ -118,12 +117,12 @@ func TestFollowersWriteNothing(t *testing.T) {
 }
 
 // proxiedLocks opens a Locker whose connections go through a proxy.
-func proxiedLocks(t *testing.T, opts ...redislock.Option) (*redislock.Locker, *redistest.Proxy, *redistest.Server) {
+func proxiedLocks(t *testing.T) (*redislock.Locker, *redistest.Proxy, *redistest.Server) {
 	t.Helper()
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
 	client := redis.NewClient(&redis.Options{Addr: proxy.Addr()})
-	locks, err := redislock.New(client, opts...)
+	locks, err := redislock.New(client)
 	require.NoError(t, err)
 	t.Cleanup(func() { assert.NoError(t, locks.Close()); assert.NoError(t, client.Close()) })
 	return locks, proxy, server

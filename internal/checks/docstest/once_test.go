@@ -8,7 +8,6 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
@@ -81,7 +80,7 @@ func TestOnceDocs(t *testing.T) {
 	pool := pgtest.Pool(t, db)
 	require.NoError(t, pglock.Migrate(t.Context(), pool))
 	pgtest.Exec(t, db, "CREATE TABLE invoices (id serial)")
-	locks, err := pglock.New(pool, pglock.WithTimeout(testkit.LongTimeout))
+	locks, err := pglock.New(pool)
 	require.NoError(t, err)
 	defer locks.Close()
 	runner, err := onceSetup(locks)

@@ -47,7 +47,7 @@ func closing[T io.Closer](c T, err error) func(*testing.T) T {
 func TestRetryWaitsForTheKeyOnlyIfTheFirstAttemptHasLostIt(t *testing.T) {
 	pool := pgtest.Pool(t, pgtest.Database(t))
 	require.NoError(t, pglock.Migrate(t.Context(), pool))
-	store := closing(pglock.NewStore(pool, pglock.WithTimeout(testkit.LongTimeout)))(t)
+	store := closing(pglock.NewStore(pool))(t)
 	var clients []redis.UniversalClient
 	for range 3 {
 		clients = append(clients, closing(redis.NewClient(&redis.Options{Addr: redistest.Start(t).Addr()}), nil)(t))
@@ -63,7 +63,7 @@ func TestRetryWaitsForTheKeyOnlyIfTheFirstAttemptHasLostIt(t *testing.T) {
 		open func() inspectable
 	}{
 		"memlock":          {longTTL, func() inspectable { return memory }},
-		"pglock":           {longTTL, func() inspectable { return closing(pglock.New(pool, pglock.WithTimeout(testkit.LongTimeout)))(t) }},
+		"pglock":           {longTTL, func() inspectable { return closing(pglock.New(pool))(t) }},
 		"redislock":        {longTTL, func() inspectable { return closing(redislock.New(clients[0], redisOptions...))(t) }},
 		"redislock quorum": {longTTL, func() inspectable { return closing(redislock.NewQuorum(clients, redisOptions...))(t) }},
 		"redsynclock":      {longTTL, func() inspectable { return closing(redsynclock.New(clients[0]))(t) }},

@@ -26,7 +26,6 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -46,7 +45,7 @@ func TestSaveWithGORMAndSQLX(t *testing.T) {
 	pool := pgtest.Pool(t, db)
 	require.NoError(t, pglock.Migrate(t.Context(), pool))
 	pgtest.Exec(t, db, "CREATE TABLE charges (payment text)")
-	locks := closing(pglock.New(pool, pglock.WithTimeout(testkit.LongTimeout)))(t)
+	locks := closing(pglock.New(pool))(t)
 	recorder, err := replay.For(locks, time.Hour, replay.WithTransactions())
 	require.NoError(t, err)
 
@@ -183,12 +182,12 @@ func TestMigrationTools(t *testing.T) {
 				REVOKE CREATE ON SCHEMA public FROM PUBLIC;
 				GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO %[1]q`, role))
 
-			pool, timeout := pgtest.Pool(t, db+"&user="+role+"&password="+role), pglock.WithTimeout(testkit.LongTimeout)
+			pool := pgtest.Pool(t, db+"&user="+role+"&password="+role)
 			require.NoError(t, pglock.Migrate(t.Context(), pool))
-			lease, err := closing(pglock.New(pool, timeout))(t).Acquire(t.Context(), "key", lock.Options{})
+			lease, err := closing(pglock.New(pool))(t).Acquire(t.Context(), "key", lock.Options{})
 			require.NoError(t, err)
 			require.NoError(t, lease.Release(t.Context()))
-			_, err = closing(pglock.NewStore(pool, timeout))(t).Get(t.Context(), records.ID{Key: "key", Name: "name"})
+			_, err = closing(pglock.NewStore(pool))(t).Get(t.Context(), records.ID{Key: "key", Name: "name"})
 			require.NoError(t, err)
 		})
 	}

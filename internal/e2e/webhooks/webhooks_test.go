@@ -20,7 +20,6 @@ import (
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -125,7 +124,7 @@ func TestEventIsProcessedOnceInAPostgreSQLTransaction(t *testing.T) {
 		return n
 	}}
 	rc.start(t, func() (*middleware.Guard, error) {
-		locks, err := pglock.New(pool, pglock.WithTimeout(testkit.LongTimeout))
+		locks, err := pglock.New(pool)
 		require.NoError(t, err)
 		t.Cleanup(func() { _ = locks.Close() })
 		return preset.Webhook(locks, preset.WebhookConfig{
