@@ -204,8 +204,8 @@ func (s *Scheduler[L]) dispatch(now time.Time) (lost []L, idle time.Duration, cl
 type renewal[L Lease] struct {
 	batch   []L
 	sent    time.Time
-	timeout time.Duration
-	until   time.Time // the latest end of the leases
+	maxWait time.Duration // the time until the next attempt, even if the process lags
+	until   time.Time     // the latest end of the leases
 }
 
 // send renews the queued leases of a server until none is left.
@@ -217,14 +217,17 @@ func (s *Scheduler[L]) send(srv *node.Server) {
 
 // renew returns after the reply or the timeout.
 func (s *Scheduler[L]) renew(srv *node.Server, r renewal[L]) {
-	timeout, cancel := lag.WithTimeout(context.Background(), r.timeout)
+	timeout := min(s.config.Timeout, r.maxWait)
+	limit, stop := context.WithTimeout(context.Background(), r.maxWait)
+	defer stop()
+	wait, cancel := lag.WithTimeout(limit, timeout)
 	defer cancel()
 	replies := make(chan []Status, 1)
-	s.running.Go(func() { replies <- s.config.Extend(srv, r.batch, r.timeout, r.until) })
+	s.running.Go(func() { replies <- s.config.Extend(srv, r.batch, timeout, r.until) })
 	select {
 	case statuses := <-replies:
 		s.finishAll(r, statuses, s.finishRenewal)
-	case <-timeout.Done():
+	case <-wait.Done():
 		s.finishAll(r, make([]Status, len(r.batch)), s.finishRenewal) // all are Unknown
 		s.running.Go(func() { s.finishAll(r, <-replies, s.applyLateReply) })
 	}
@@ -252,7 +255,7 @@ func (s *Scheduler[L]) nextRenewal(srv *node.Server) (r renewal[L]) {
 		}
 	}
 	if len(r.batch) > 0 {
-		r.sent, r.timeout = time.Now(), r.batch[0].state().renewalTimeout(s.config.Timeout)
+		r.sent, r.maxWait = time.Now(), r.batch[0].state().maxRenewalWait()
 		return r
 	}
 	q.senders--
@@ -309,8 +312,8 @@ func (s *Scheduler[L]) apply(st *State, sent time.Time, status Status) (lost boo
 		return true
 	case st.pending(): // a further renewal has begun
 		s.reschedule(st, st.Until)
-	case status == Unknown: // retry until the lease expires
-		s.reschedule(st, time.Now().Add(base.Jitter(min(st.TTL/10, async.MaxBackoff))))
+	case status == Unknown: // retry until the lease expires; only a quick failure needs a pause
+		s.reschedule(st, sent.Add(base.Jitter(min(st.TTL/10, async.MaxBackoff))))
 	default:
 		s.reschedule(st, st.NextRenewal(sent))
 	}

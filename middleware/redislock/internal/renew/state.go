@@ -54,10 +54,10 @@ func (st *State) RenewalDelay() time.Duration { return st.TTL/3 - st.RoundTrip -
 func (st *State) scheduled() bool { return st.dueIndex != 0 }
 func (st *State) pending() bool   { return st.readyIndex != 0 || st.sending != nil }
 
-// renewalTimeout leaves a lease time for a second attempt on another connection, but
+// maxRenewalWait leaves a lease time for a second attempt on another connection, but
 // always allows for a dial and a round trip.
-func (st *State) renewalTimeout(limit time.Duration) time.Duration {
-	return min(limit, max(time.Until(st.Until)*2/3, 3*st.RoundTrip))
+func (st *State) maxRenewalWait() time.Duration {
+	return max(time.Until(st.Until)*2/3, 3*st.RoundTrip)
 }
 
 // A leaseHeap is a min-heap for container/heap.
