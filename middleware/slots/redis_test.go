@@ -118,8 +118,10 @@ func TestHoldersRegisterAgainAfterALossOfData(t *testing.T) {
 	acquire(t, idle, "a").Release()
 	holder := acquire(t, newPool(t, openRedis(t, dial(t, link.Addr())), slots.Config{Size: 1}), "a")
 
+	// A restart would be an outage for the idle pod if it still waits for the reply to its release.
 	link.Hold(true) // another pod reaches the empty server first
-	server.Restart()
+	require.NoError(t, client.FlushAll(t.Context()).Err())
+	link.CutAll()
 	waiter := start(t.Context(), idle, "b")
 	awaitStored(t, client, "q", 1)
 	link.Hold(false)
