@@ -31,12 +31,12 @@ func newConnector(app *redis.Client, timeout time.Duration, w *warnings) *connec
 	return &connector{redisconn.FromClient(app, max(timeout, replyTimeout)), redisconn.HooksOf(app), timeout, w}
 }
 
-// connect returns a connection that has logged in. ctx also ends the connection's later dials.
+// connect returns a connection that has logged in.
 func (cr *connector) connect(ctx context.Context) (*connection, error) {
 	// go-redis needs a spare connection while it renews streaming credentials.
 	client := cr.endpoint.NewClient(2, func(o *redis.Options) {
 		o.DialTimeout = max(cr.timeout, dialTimeout)
-		o.Dialer = dialUntil(ctx, o.Dialer)
+		o.Dialer = hideSocket(o.Dialer)
 	})
 	conn := &connection{connector: cr, client: client, sender: client}
 	ping, info := redis.NewCmd(ctx, "ping"), redis.NewInfoCmd(ctx, "info", "memory")
@@ -49,19 +49,10 @@ func (cr *connector) connect(ctx context.Context) (*connection, error) {
 	return conn, nil
 }
 
-// dialUntil cancels dials when lifetime ends. go-redis does not do that when a client is closed,
-// and a late dial would reconnect a closed failover client to Sentinel.
-//
-// dialUntil also hides the socket. That saves the system call with which go-redis checks a
-// connection before each round trip. If the connection is closed, the batcher repeats its calls.
-func dialUntil(lifetime context.Context, dial redis.DialHook) redis.DialHook {
+// hideSocket saves the system call with which go-redis checks a connection before each round trip.
+// If the connection is closed, the batcher repeats its calls.
+func hideSocket(dial redis.DialHook) redis.DialHook {
 	return func(ctx context.Context, network, addr string) (net.Conn, error) {
-		ctx, cancel := context.WithCancel(ctx)
-		defer cancel()
-		defer context.AfterFunc(lifetime, cancel)()
-		if lifetime.Err() != nil {
-			cancel() // AfterFunc calls it too late
-		}
 		conn, err := dial(ctx, network, addr)
 		return struct{ net.Conn }{conn}, err
 	}

@@ -46,11 +46,17 @@ func await[T any](ctx context.Context, name string, callback func() (T, error), 
 
 // boundDialer limits dials to o.DialTimeout and adds the connections to conns.
 // go-redis's own dialer ignores the context during the TLS handshake.
-func boundDialer(o *redis.Options, conns *Connections) {
+//
+// boundDialer also cancels dials when lifetime ends. go-redis does not do that when a client is
+// closed, and a late dial would reconnect a closed failover client to Sentinel.
+func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections) {
 	appDialer := o.Dialer
 	// The limit is far above the pool size, so that abandoned dials do not block new ones.
 	running := make(chan struct{}, 16*o.PoolSize)
 	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+		if lifetime.Err() != nil {
+			return failedConn{redis.ErrClosed}, nil
+		}
 		dial, limits := appDialer, withRoomForLag(o)
 		if dial == nil {
 			dial = redis.NewDialer(limits)
@@ -60,6 +66,7 @@ func boundDialer(o *redis.Options, conns *Connections) {
 		defer abort()
 		ctx, cancel := lag.WithTimeout(ctx, o.DialTimeout)
 		defer cancel()
+		defer context.AfterFunc(lifetime, cancel)()
 		select {
 		case running <- struct{}{}:
 		case <-ctx.Done():

@@ -41,7 +41,8 @@ type Endpoint struct {
 	clients   sync.Map      // set of *redis.Client
 
 	credentials credentials
-	cancel      context.CancelFunc // ends credentials.lifetime
+	lifetime    context.Context // cancelled by Close
+	cancel      context.CancelFunc
 }
 
 // FromClient returns the Endpoint of a single-server or failover client. Its connections are
@@ -61,7 +62,7 @@ func FromOptions(o *redis.Options, timeout time.Duration, newClient func(*redis.
 	lifetime, cancel := context.WithCancel(context.Background())
 	return &Endpoint{
 		Connections: Connections{sentinel: UsesSentinel(o)}, Options: o, timeout: timeout, newClient: newClient,
-		credentials: credentials{lifetime: lifetime, timeout: timeout}, cancel: cancel,
+		credentials: credentials{lifetime: lifetime, timeout: timeout}, lifetime: lifetime, cancel: cancel,
 	}
 }
 
@@ -83,7 +84,7 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 	// Each of these features would add a round trip to every new connection.
 	o.DisableIdentity = true
 	o.MaintNotificationsConfig = noMaintenance()
-	boundDialer(&o, &e.Connections)
+	boundDialer(e.lifetime, &o, &e.Connections)
 	e.credentials.bound(&o)
 	for _, f := range adjust {
 		f(&o)
@@ -101,7 +102,7 @@ func (e *Endpoint) CloseClient(client *redis.Client) error {
 	return nil
 }
 
-// Close closes every client that NewClient has returned.
+// Close closes every client that NewClient has returned, and cancels their dials.
 func (e *Endpoint) Close() (err error) {
 	e.cancel()
 	for client := range e.clients.Range {
@@ -118,7 +119,7 @@ func NewClusterClient(app *redis.ClusterOptions, timeout time.Duration, onNode f
 	logins := &credentials{lifetime: context.Background(), timeout: timeout}
 	o.NewClient = func(nodeOptions *redis.Options) *redis.Client {
 		onNode(*nodeOptions)
-		boundDialer(nodeOptions, new(Connections))
+		boundDialer(context.Background(), nodeOptions, new(Connections))
 		logins.bound(nodeOptions)
 		return app.NewClient(withRoomForLag(nodeOptions))
 	}

@@ -1,6 +1,7 @@
 package redisconn_test
 
 import (
+	"context"
 	"io"
 	"net"
 	"runtime"
@@ -62,4 +63,19 @@ func TestRefusedHandshakeLeaksNoSocket(t *testing.T) {
 		runtime.GC()
 		return allClosed()
 	}, 5*time.Second, 10*time.Millisecond)
+}
+
+// go-redis dials in the background. A late dial would reconnect a closed failover client to Sentinel.
+func TestCloseCancelsDials(t *testing.T) {
+	dials := make(chan context.Context, 1)
+	e := redisconn.FromOptions(&redis.Options{DialTimeout: time.Hour, Dialer: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		dials <- ctx
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}}, time.Hour, redis.NewClient)
+	go e.NewClient(1).Ping(t.Context())
+	dial := <-dials
+
+	require.NoError(t, e.Close())
+	require.Eventually(t, func() bool { return dial.Err() != nil }, 5*time.Second, time.Millisecond)
 }
