@@ -47,7 +47,7 @@ const (
 	// has spent the rest waiting for a lock or a slot, while the store worked.
 	maxCallTime = time.Second
 
-	// Only minRepeats requests, plus one in every waitersPerRepeat, repeat their call concurrently.
+	// Only minRepeats requests, plus one in every waitersPerRepeat, repeat a stage concurrently.
 	// The backlog therefore drains as fast as the store replies. If all requests were sent together,
 	// their calls would time out in a busy store, and the clean-ups would keep that store overloaded.
 	// A call counts for at most maxRepeatTime, because it may be waiting for a lock or a slot.
@@ -61,11 +61,18 @@ const (
 type Tracker struct {
 	Limit time.Duration // argument of middleware.WithOutageWait
 
+	queues  [stages]queue
+	waiting atomic.Int64                 // requests in all queues
+	outages [stages]atomic.Pointer[span] // nil if the stage's latest call got a reply
+	failed  atomic.Pointer[time.Time]    // latest failure of any stage, or end of the pause after it
+}
+
+// A queue holds the requests that wait to repeat their call in one stage. With one queue for all stages,
+// a request that already holds its key would wait behind the new requests, and delay its duplicates.
+type queue struct {
 	setUp   sync.Once
 	repeats *semaphore.Weighted
 	waiting atomic.Int64
-	outages [stages]atomic.Pointer[span] // nil if the stage's latest call got a reply
-	failed  atomic.Pointer[time.Time]    // latest failure of any stage, or end of the pause after it
 }
 
 // A span holds the times of the first and the latest failure of an outage.
@@ -130,7 +137,7 @@ func (w *Wait) Again(ctx context.Context, stage Stage, err error) bool {
 	if known, ok := base.As[*lock.UnavailableError](err); ok && known.After > left {
 		return false
 	}
-	if !w.pause(ctx, left) {
+	if !w.pause(ctx, stage, left) {
 		return false
 	}
 	t.failed.Store(base.Ptr(time.Now())) // the request can hold a lock, so the aftermath starts only now
@@ -149,7 +156,7 @@ func (w *Wait) AfterContention(ctx context.Context) bool {
 
 // Pause is like Again for a failure that concerns only this request. It records no outage.
 func (w *Wait) Pause(ctx context.Context) bool {
-	return w != nil && w.pause(ctx, w.timeLeft(w.tracker.Limit))
+	return w != nil && w.pause(ctx, Acquire, w.timeLeft(w.tracker.Limit))
 }
 
 // timeLeft starts the wait with limit, unless it has already started.
@@ -167,21 +174,23 @@ func (w *Wait) timeLeft(limit time.Duration) time.Duration {
 }
 
 // pause waits until the request may repeat its call, but at most for left.
-func (w *Wait) pause(ctx context.Context, left time.Duration) bool {
-	t := w.tracker
+func (w *Wait) pause(ctx context.Context, stage Stage, left time.Duration) bool {
+	t, q := w.tracker, &w.tracker.queues[stage]
 	n := t.waiting.Add(1)
 	defer t.waiting.Add(-1)
 	if left <= 0 || n > maxWaiting {
 		return false
 	}
+	queued := q.waiting.Add(1)
+	defer q.waiting.Add(-1)
 	limited, cancel := context.WithTimeout(ctx, left)
 	defer cancel()
 	base.Sleep(limited, base.Jitter(min(max(minPause, time.Duration(n)*pausePerRequest), Aftermath/2)))
 
-	t.setUp.Do(func() { t.repeats = semaphore.NewWeighted(repeatCapacity) })
-	share := repeatCapacity / (minRepeats + n/waitersPerRepeat)
-	if err := t.repeats.Acquire(limited, share); err == nil { // the last attempt needs no share
-		end := sync.OnceFunc(func() { t.repeats.Release(share) })
+	q.setUp.Do(func() { q.repeats = semaphore.NewWeighted(repeatCapacity) })
+	share := repeatCapacity / (minRepeats + queued/waitersPerRepeat)
+	if err := q.repeats.Acquire(limited, share); err == nil { // the last attempt needs no share
+		end := sync.OnceFunc(func() { q.repeats.Release(share) })
 		time.AfterFunc(maxRepeatTime, end)
 		w.repeat.Store(&end)
 	}
