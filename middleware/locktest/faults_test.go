@@ -171,6 +171,17 @@ func TestSuiteAcceptsALockerWithoutFences(t *testing.T) {
 	}
 }
 
+// poolGrows selects a toy that opens a limited number of connections on demand. It is not a fault.
+const poolGrows = "the connection pool grows"
+
+func TestSuiteAcceptsALockerWhosePoolGrows(t *testing.T) {
+	t.Parallel()
+	const name = "no goroutine leaks"
+	r := runSuite(t.Context(), poolGrows, name)
+	require.NoError(t, r.err, r.out)
+	require.Contains(t, r.out, "--- PASS: TestSuite/"+subtest(name))
+}
+
 func TestLocalWorkSkipsOnlyCasesThatCompareWorkAcrossProcesses(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {

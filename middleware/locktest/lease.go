@@ -143,19 +143,34 @@ func noGoroutineLeaks(t *testing.T, f Fixture) {
 			release(t, awaitLease(t, remaining, eventTimeout, "a waiter's lease"))
 		}
 	}
-	const rounds = 50
-	round(3)                                   // Start the Locker's permanent goroutines.
-	limit := runtime.NumGoroutine() + rounds/2 // Allow for a few more connections.
-	round(rounds)
+	round(3) // Start the Locker's permanent goroutines.
+
+	// A leak adds goroutines in every series of rounds. A connection pool can add many too, for
+	// example when one server of a quorum is slow, but only until it has reached its size.
+	const series, rounds = 4, 50
+	counts := []int{runtime.NumGoroutine()}
+	for i := range series {
+		round(rounds)
+		if goroutinesFallTo(counts[i] + rounds/2) {
+			return
+		}
+		counts = append(counts, runtime.NumGoroutine())
+	}
+	stacks := make([]byte, 1<<20)
+	stacks = stacks[:runtime.Stack(stacks, true)]
+	require.Failf(t, "goroutines have leaked", "their number grew in each series of %d rounds: %v\n%s", rounds, counts, stacks)
+}
+
+// goroutinesFallTo reports whether the process has at most limit goroutines within five seconds.
+func goroutinesFallTo(limit int) bool {
 	deadline := time.Now().Add(5 * time.Second)
 	for runtime.NumGoroutine() > limit {
 		if time.Now().After(deadline) {
-			stacks := make([]byte, 1<<20)
-			stacks = stacks[:runtime.Stack(stacks, true)]
-			require.Failf(t, "goroutines have leaked", "%d goroutines after %d rounds, expected at most %d:\n%s", runtime.NumGoroutine(), rounds, limit, stacks)
+			return false
 		}
 		time.Sleep(time.Millisecond)
 	}
+	return true
 }
 
 func lossEndsContext(t *testing.T, f Fixture) {

@@ -79,6 +79,9 @@ func (l *toy) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lea
 		}
 		return nil, context.Cause(ctx)
 	}
+	if l.has(poolGrows) && l.count.Add(1) <= 100 {
+		go func() { select {} }() // serves a new connection until the process exits
+	}
 	o = o.WithDefaults()
 	s := &toyLease{toy: l, name: key, ttl: max(o.TTL, time.Millisecond), stop: make(chan struct{}), stopped: make(chan struct{})}
 	switch l.fault {
