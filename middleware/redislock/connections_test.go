@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"os/exec"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -15,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/runs"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -56,15 +58,36 @@ func TestCutConnectionsAreNotAnOutage(t *testing.T) {
 	require.Empty(t, guardtest.Of[lock.BackendFailed](seen))
 }
 
-// The calls of a batch on a silent connection are repeated on another connection.
 func TestOneSilentConnectionIsNotAnOutage(t *testing.T) {
 	t.Parallel()
+	requireSilentBatchIsRepeated(t, func(*redislock.Locker) {})
+}
+
+// After a pause, the timeout of a silent connection looks like overload.
+func TestOneSilentConnectionOfAPausedProcessIsNotOverload(t *testing.T) {
+	t.Parallel()
+	if testkit.Isolate(t) {
+		return
+	}
+	requireSilentBatchIsRepeated(t, func(l *redislock.Locker) {
+		_, err := l.Interrupt(t.Context(), "other") // Redis replies on another connection
+		assert.NoError(t, err)
+		assert.NoError(t, exec.Command("sh", "-c", "kill -STOP $PPID; sleep 0.5; kill -CONT $PPID").Run())
+	})
+}
+
+// requireSilentBatchIsRepeated silences the connection of one batch, and calls meanwhile in another
+// goroutine. The calls of the batch must succeed on another connection.
+func requireSilentBatchIsRepeated(t *testing.T, meanwhile func(*redislock.Locker)) {
 	server := redistest.Start(t)
 	var armed atomic.Bool
+	var background sync.WaitGroup
+	var l *redislock.Locker
 	seen := new(guardtest.Events)
-	l := open(t, dialHooked(t, server.Addr(), 4, func(c *hookedConn, sent string) {
+	l = open(t, dialHooked(t, server.Addr(), 4, func(c *hookedConn, sent string) {
 		if strings.Count(sent, "evalsha") > 1 && armed.CompareAndSwap(true, false) {
 			c.silent.Store(true)
+			background.Go(func() { meanwhile(l) })
 		}
 	}), redislock.WithTimeout(2*time.Second), redislock.WithObserver(seen.Observe))
 	release(t, acquire(t, l, "warm", lock.Options{}))
@@ -72,6 +95,7 @@ func TestOneSilentConnectionIsNotAnOutage(t *testing.T) {
 	for armed.Load() && !t.Failed() { // until a batch has formed
 		acquireMany(t, l, 50)
 	}
+	background.Wait()
 	require.Empty(t, seen.All())
 }
 

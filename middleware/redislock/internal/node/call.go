@@ -254,7 +254,8 @@ func (srv *Server) retryWindow() time.Duration { return srv.env.Timeouts.Step / 
 // ends the retries when it has been repeated twice.
 //
 // After a timeout, the calls get one more attempt if the server responds on another
-// connection, because then only their own connection was silent.
+// connection, because then only their own connection was silent. That includes a timeout
+// that looks like overload, because a process that lags can have a silent connection too.
 func (b *batcher) send(calls []*Call) {
 	if b.patient {
 		b.sendPatiently(calls)
@@ -277,7 +278,9 @@ func (b *batcher) send(calls []*Call) {
 			repeats++
 		}
 	}
-	if wait := limits.Step / 5; wire.IsTimeout(unreachable) && elapsed+wait < limits.Call && b.server.Breaker.serverResponds(wait) {
+	blamedOnLag := len(calls) > 0 && errors.Is(calls[0].Err, lag.ErrOverloaded)
+	timedOut := wire.IsTimeout(unreachable) || blamedOnLag
+	if wait := limits.Step / 5; timedOut && elapsed+wait < limits.Call && b.server.Breaker.serverResponds(wait) {
 		calls, _, unreachable = b.attempt(&elapsed, calls)
 	}
 	b.lagging.Store(lagged(start, elapsed))
