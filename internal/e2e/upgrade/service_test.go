@@ -106,6 +106,9 @@ func startService(t *testing.T, setup, firstBinary, secondBinary string) *servic
 	return s
 }
 
+// allChunks counts the chunks of all responses.
+var allChunks chunkCounter
+
 // send posts the request in the background.
 func send(t *testing.T, pod string, r request) <-chan response {
 	t.Helper()
@@ -128,7 +131,7 @@ func fetch(t *testing.T, method, pod string, r request, progress io.Writer) <-ch
 			return
 		}
 		defer resp.Body.Close()
-		body, err := io.ReadAll(io.TeeReader(resp.Body, progress))
+		body, err := io.ReadAll(io.TeeReader(resp.Body, io.MultiWriter(progress, &allChunks)))
 		pending <- response{resp.StatusCode, resp.Header, string(body), err}
 	}()
 	return pending
@@ -147,17 +150,21 @@ func (s *service) started(t *testing.T, pending <-chan response) (r run) {
 	return r
 }
 
-// ended waits for a response. It fails the test if another handler starts.
-func (s *service) ended(t *testing.T, pending <-chan response) (resp response) {
+// ended waits for a response. It fails the test if another handler starts, or if no chunk arrives
+// within the timeout. The duration of a huge answer depends on the free CPU time.
+func (s *service) ended(t *testing.T, pending <-chan response) response {
 	t.Helper()
-	select {
-	case resp = <-pending:
-	case <-s.runs:
-		t.Fatal("a handler ran that must not run")
-	case <-time.After(timeout):
-		t.Fatal("no response arrived")
+	for {
+		before := allChunks.n.Load()
+		select {
+		case resp := <-pending:
+			return resp
+		case <-s.runs:
+			t.Fatal("a handler ran that must not run")
+		case <-time.After(timeout):
+			require.Greater(t, allChunks.n.Load(), before, "no response arrived")
+		}
 	}
-	return resp
 }
 
 // finished is like ended, and requires a complete response with the status.
