@@ -117,6 +117,7 @@ func TestQuorumIsUnavailableWithoutAMajority(t *testing.T) {
 func TestQuorumSilentMinorityDelaysNoCall(t *testing.T) {
 	proxies, addrs := quorumProxies(t, redistest.StartMasters(t, 5))
 	l, peer := openQuorum(t, addrs, defaultTimeout), openQuorum(t, addrs, defaultTimeout)
+	release(t, acquire(t, l, "warm", lock.Options{})) // connecting can take longer than the short TTL
 	short := acquire(t, l, "short", lock.Options{TTL: 300 * time.Millisecond})
 	proxies[0].BlackHole(true)
 	proxies[3].BlackHole(true)
