@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -16,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/reservations"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -205,6 +207,25 @@ func TestClusterUnfinishedMigrationFailsAcquiresButKeepsLeases(t *testing.T) {
 	next := requireGranted(t, waiter, soon)
 	require.Greater(t, next.Fence(), lease.Fence())
 	release(t, next)
+}
+
+func TestClusterPauseDoesNotEndTheWaitForAMigration(t *testing.T) {
+	t.Parallel()
+	if testkit.Isolate(t) {
+		return
+	}
+	cluster := redistest.StartCluster(t)
+	l := open(t, cluster.Client(), redislock.WithTimeout(2*time.Second)) // waits 2.8 s for a migration
+	from, to := cluster.Masters()[0], cluster.Masters()[1]
+	key := cluster.Key(from, "k")
+	release(t, acquire(t, l, key, lock.Options{}))
+	finish := cluster.BeginMigration(key, to)
+	waiter := acquireKeyLater(t.Context(), l, key, lock.Options{Wait: patience})
+	admin, redirected := from.Client(), regexp.MustCompile(`errorstat_(ASK|TRYAGAIN):count=([2-9]|\d\d)`) // at least twice
+	eventually(t, func() bool { return redirected.MatchString(admin.Info(t.Context(), "errorstats").Val()) })
+	suspendProcess(t, 3*time.Second)
+	finish()
+	release(t, requireGranted(t, waiter, soon))
 }
 
 // Calls for the keys of a silent master see an outage, as on a single server. Calls for

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"net"
-	"os/exec"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -72,7 +71,7 @@ func TestOneSilentConnectionOfAPausedProcessIsNotOverload(t *testing.T) {
 	requireSilentBatchIsRepeated(t, func(l *redislock.Locker) {
 		_, err := l.Interrupt(t.Context(), "other") // Redis replies on another connection
 		assert.NoError(t, err)
-		assert.NoError(t, exec.Command("sh", "-c", "kill -STOP $PPID; sleep 0.5; kill -CONT $PPID").Run())
+		suspendProcess(t, 500*time.Millisecond)
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os/exec"
 	"slices"
 	"strconv"
 	"strings"
@@ -147,6 +148,12 @@ func acquireMany(t *testing.T, l lock.Locker, n int) {
 		})
 	}
 	all.Wait()
+}
+
+// suspendProcess stops this process for d, as a CPU limit does. The test must be isolated.
+func suspendProcess(t *testing.T, d time.Duration) {
+	script := fmt.Sprintf("kill -STOP $PPID; sleep %g; kill -CONT $PPID", d.Seconds())
+	assert.NoError(t, exec.Command("sh", "-c", script).Run())
 }
 
 // tryFree reports whether a free key can be acquired and released.

@@ -118,20 +118,37 @@ func (r *Router) Renew(ctx context.Context, maxWait time.Duration, until time.Ti
 	}
 }
 
-// send follows redirects, and waits for a migrating slot, within Timeouts.Call.
 func (r *Router) send(ctx context.Context, maxWait time.Duration, c *node.Call) error {
-	start := time.Now()
 	srv, err := r.Locate(ctx, c.Key)
-	for redirects := 0; err == nil; redirects++ {
-		err = srv.Send(ctx, maxWait, c)
-		if err != nil || c.Outcome != wire.Redirected || !r.IsCluster || time.Since(start) > r.Env.Timeouts.Call*7/8 {
-			break
+	if err != nil {
+		return err
+	}
+	if err := srv.Send(ctx, maxWait, c); err != nil {
+		return err
+	}
+	if r.IsCluster && c.Outcome == wire.Redirected {
+		return r.followRedirects(ctx, maxWait, c)
+	}
+	return nil
+}
+
+// followRedirects repeats a redirected call. It waits for a migrating slot for a little less
+// than Timeouts.Call, plus the lag.
+func (r *Router) followRedirects(ctx context.Context, maxWait time.Duration, c *node.Call) error {
+	timeout, cancel := lag.WithTimeout(context.Background(), r.Env.Timeouts.Call*7/8)
+	defer cancel()
+	for first := true; c.Outcome == wire.Redirected && timeout.Err() == nil; first = false {
+		srv := r.Next(c.Key, c.Server, c.Err)
+		if !first || srv == c.Server {
+			if err := r.Env.Sleep(ctx, base.Jitter(RedirectPause), nil); err != nil {
+				return err
+			}
 		}
-		if srv = r.Next(c.Key, srv, c.Err); redirects > 0 || srv == c.Server {
-			err = r.Env.Sleep(ctx, base.Jitter(RedirectPause), nil)
+		if err := srv.Send(ctx, maxWait, c); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }
 
 type single struct{ *node.Server }
