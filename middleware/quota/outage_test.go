@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -137,19 +138,20 @@ func TestOutageRejectsBudgetsAndLimitsRatesLocally(t *testing.T) {
 
 			o.begin(server, proxy)
 			went := time.Now()
+			watch := testkit.StartStopwatch()
 			requireUnavailable(t, pods[0].get(user("budget")))
-			require.Less(t, time.Since(went), 1200*time.Millisecond)
-			start := time.Now()
+			require.Less(t, watch.Stop(), 1200*time.Millisecond)
+			watch = testkit.StartStopwatch()
 			_, err := pods[1].budget.Reserve(t.Context(), "budget", plans["budget"], 1)
 			require.ErrorIs(t, err, lock.ErrUnavailable)
-			require.Less(t, time.Since(start), 1200*time.Millisecond)
+			require.Less(t, watch.Stop(), 1200*time.Millisecond)
 			for _, p := range pods {
-				start := time.Now()
+				watch := testkit.StartStopwatch()
 				a := p.get(user("budget"))
 				requireUnavailable(t, a)
 				require.Contains(t, a.Text, "the quota service is unavailable")
 				require.Empty(t, guardtest.Of[lock.FallbackBegan](&p.seen), "no request may use the fallback")
-				require.Less(t, time.Since(start), 250*time.Millisecond)
+				require.Less(t, watch.Stop(), 250*time.Millisecond)
 			}
 			for _, p := range pods {
 				for range 5 {

@@ -25,6 +25,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -271,17 +272,17 @@ func TestHangingCallbackBlocksNeitherCallsNorClose(t *testing.T) {
 			for _, wait := range []time.Duration{0, 100 * time.Millisecond, time.Minute} {
 				requireAcquireFails(t, l, "key", lock.Options{Wait: wait})
 			}
-			start := time.Now()
+			watch := testkit.StartStopwatch()
 			err := first.Release(t.Context())
-			requireUnavailable(t, err, time.Since(start))
+			requireUnavailable(t, err, watch.Stop())
 			resume()
 			requireUnlocked(t, b.Server, "first")
 
 			resume = startHanging()
 			_ = second.Release(t.Context()) // needs a new connection
-			start = time.Now()
+			watch = testkit.StartStopwatch()
 			require.NoError(t, l.Close())
-			require.Less(t, time.Since(start), 4*time.Second)
+			require.Less(t, watch.Stop(), 4*time.Second)
 			resume()
 			eventually(t, func() bool { return subscriptions.Load() == 0 })
 		})

@@ -193,9 +193,9 @@ func TestClusterUnfinishedMigrationFailsAcquiresButKeepsLeases(t *testing.T) {
 	key := cluster.Key(masters[0], "k")
 	lease := acquire(t, pods[0], key, lock.Options{TTL: ttl})
 	finish := cluster.BeginMigration(key, masters[1])
-	start := time.Now()
+	watch := testkit.StartStopwatch()
 	_, err := pods[1].Acquire(t.Context(), key, lock.Options{Wait: patience})
-	requireUnavailable(t, err, time.Since(start))
+	requireUnavailable(t, err, watch.Stop())
 	require.Regexp(t, "TRYAGAIN|ASK ", err.Error()) // ASK on Redis 6.2
 	pause(ttl / 3)
 	require.NoError(t, lease.Context().Err())
@@ -257,10 +257,10 @@ func TestClusterSilentMasterAffectsOnlyItsKeys(t *testing.T) {
 	for range 2 {
 		for _, key := range keys {
 			callers.Go(func() {
-				start := time.Now()
+				watch := testkit.StartStopwatch()
 				_, err := l.Acquire(t.Context(), key, lock.Options{Wait: patience})
 				if assert.ErrorIs(t, err, lock.ErrUnavailable) {
-					assert.Less(t, time.Since(start), 1500*time.Millisecond)
+					assert.Less(t, watch.Stop(), 1500*time.Millisecond)
 				}
 			})
 		}

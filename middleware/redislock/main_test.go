@@ -205,9 +205,9 @@ func requireUnavailable(t testing.TB, err error, took time.Duration) {
 // the error.
 func requireAcquireFails(t *testing.T, l lock.Locker, key string, o lock.Options) error {
 	t.Helper()
-	start := time.Now()
+	watch := testkit.StartStopwatch()
 	_, err := l.Acquire(t.Context(), key, o)
-	requireUnavailable(t, err, time.Since(start))
+	requireUnavailable(t, err, watch.Stop())
 	return err
 }
 

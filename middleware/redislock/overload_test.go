@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/base/lag"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
@@ -36,9 +37,9 @@ func TestExhaustedPoolReportsOverloadInTime(t *testing.T) {
 	var rejected atomic.Int32
 	for i := range callers {
 		all.Go(func() {
-			start := time.Now()
+			watch := testkit.StartStopwatch()
 			lease, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{})
-			assert.Less(t, time.Since(start), 2*time.Second)
+			assert.Less(t, watch.Stop(), 2*time.Second)
 			if err != nil {
 				assert.ErrorIs(t, err, lag.ErrOverloaded)
 				assert.NotErrorIs(t, err, lock.ErrBusy, "nobody else wants the key")
@@ -99,10 +100,10 @@ func TestOutageFailsManyCallsWithinASecondOnASmallPool(t *testing.T) {
 				var all sync.WaitGroup
 				for i := range 300 {
 					all.Go(func() {
-						start := time.Now()
+						watch := testkit.StartStopwatch()
 						_, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{Wait: time.Duration(i%3) * 10 * time.Second})
 						assert.ErrorIs(t, err, lock.ErrUnavailable)
-						assert.Less(t, time.Since(start), time.Second)
+						assert.Less(t, watch.Stop(), time.Second)
 					})
 				}
 				all.Wait()
@@ -160,9 +161,9 @@ func TestCallWaitingForAConnectionDoesNotAffectOthers(t *testing.T) {
 	}
 	for range 5 {
 		all.Go(func() {
-			start := time.Now()
+			watch := testkit.StartStopwatch()
 			lease, err := l.Acquire(t.Context(), "key", lock.Options{})
-			assert.Less(t, time.Since(start), 2*time.Second)
+			assert.Less(t, watch.Stop(), 2*time.Second)
 			if err == nil {
 				assert.NoError(t, lease.Release(t.Context()))
 			}

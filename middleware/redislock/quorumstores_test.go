@@ -255,10 +255,10 @@ func TestQuorumMemberOutageAffectsOnlyItsSubjects(t *testing.T) {
 	proxies[0].Refuse(true)
 	proxies[0].CutAll()
 	for i := range many {
-		start := time.Now()
+		watch := testkit.StartStopwatch()
 		_, err := s.Reserve(t.Context(), subject(i), reservationOf(10, manyTokens))
 		if memberOf["reqlock:{"+subject(i)+"}:quota"] == 0 {
-			requireUnavailable(t, err, time.Since(start))
+			requireUnavailable(t, err, watch.Stop())
 		} else {
 			require.NoError(t, err)
 		}

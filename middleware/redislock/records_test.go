@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/reservations"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/reservationstest"
@@ -68,13 +69,13 @@ func recordCalls(t *testing.T, s records.Store) map[string]func() error {
 func requireFailFast(t *testing.T, calls map[string]func() error) {
 	t.Helper()
 	for name, call := range calls {
-		start := time.Now()
+		watch := testkit.StartStopwatch()
 		err := call()
-		requireUnavailable(t, err, time.Since(start))
+		requireUnavailable(t, err, watch.Stop())
 		require.NotErrorIs(t, err, reservations.ErrLapsed, name)
-		start = time.Now()
+		watch = testkit.StartStopwatch()
 		require.ErrorIs(t, call(), lock.ErrUnavailable, name)
-		require.Less(t, time.Since(start), 100*time.Millisecond, name)
+		require.Less(t, watch.Stop(), 100*time.Millisecond, name)
 	}
 }
 

@@ -73,9 +73,9 @@ func (s *service) awaitLog(text string) {
 
 // post sends a request with a body, and reads the response.
 func (s *service) post(key string) response {
-	start := time.Now()
+	watch := testkit.StartStopwatch()
 	a := sitetest.Post(s.server.Client(), s.server.URL+"/"+key, sitetest.Body("{}"), sitetest.Context(s.t.Context()))
-	return response{a, time.Since(start)}
+	return response{a, watch.Stop()}
 }
 
 // postLater sends the request in the background.
@@ -104,7 +104,7 @@ func serveWith(t testing.TB, client *redis.Client, option redislock.Option, hand
 // A response is the result of one request to a service.
 type response struct {
 	sitetest.Answer
-	took time.Duration
+	took time.Duration // without the lag
 }
 
 // assertServed asserts that the handler ran and the client got its response.

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock"
@@ -147,10 +148,10 @@ func TestSlowDialToASilentServerFailsWithinASecond(t *testing.T) {
 	var all sync.WaitGroup
 	for i := range 400 {
 		all.Go(func() {
-			start := time.Now()
+			watch := testkit.StartStopwatch()
 			_, err := l.Acquire(t.Context(), fmt.Sprint("key", i/3), lock.Options{Wait: time.Duration(i%2) * 3 * time.Second})
 			assert.ErrorIs(t, err, lock.ErrUnavailable)
-			assert.Less(t, time.Since(start), time.Second)
+			assert.Less(t, watch.Stop(), time.Second)
 		})
 		pause(5 * time.Millisecond)
 	}

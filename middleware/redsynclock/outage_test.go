@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -42,9 +43,9 @@ func TestOutageIs503WithinASecond(t *testing.T) {
 			outage.begin(srv)
 			// Half of the requests overfill the queue of one key. The others have distinct keys.
 			concurrently(10, func(i int) {
-				start := time.Now()
+				watch := testkit.StartStopwatch()
 				assert.Equal(t, http.StatusServiceUnavailable, post(pod, "/?key="+strconv.Itoa(i%2*i)).Code)
-				assert.Less(t, time.Since(start), time.Second)
+				assert.Less(t, watch.Stop(), time.Second)
 			})
 			outage.end(srv)
 			require.Eventually(t, func() bool {

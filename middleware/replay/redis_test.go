@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -136,12 +137,12 @@ func TestRequestsAreRejectedDuringAnOutage(t *testing.T) {
 	require.Equal(t, "run 1 of ", s.get(key("k")).Text)
 	proxy.BlackHole(true)
 	for i, changes := range [][]change{{key("k")}, {key("new")}, {}} {
-		start := time.Now()
+		watch := testkit.StartStopwatch()
 		requireDenied(t, s.get(changes...), http.StatusServiceUnavailable, middleware.Unavailable, false)
 		if i == 0 {
-			require.Less(t, time.Since(start), 1200*time.Millisecond)
+			require.Less(t, watch.Stop(), 1200*time.Millisecond)
 		} else {
-			require.Less(t, time.Since(start), 250*time.Millisecond)
+			require.Less(t, watch.Stop(), 250*time.Millisecond)
 		}
 	}
 	s.requireRuns(1)
