@@ -44,9 +44,9 @@ func requireOutageKnown(t *testing.T, l *redislock.Locker) {
 	for name, call := range calls {
 		var took []time.Duration
 		for range 40 {
-			start := time.Now()
+			watch := testkit.StartStopwatch()
 			err := call()
-			took = append(took, time.Since(start))
+			took = append(took, watch.Stop())
 			requireUnavailable(t, err, took[len(took)-1])
 		}
 		slices.Sort(took)
@@ -109,10 +109,10 @@ func TestOnlyTheFirstCallOfAnOutageIsSlow(t *testing.T) {
 			begin()
 			requireOutage(t, l)
 			each(t, 500, func(i int) { // concurrent calls wait for the result of the first call for their key
-				start := time.Now()
+				watch := testkit.StartStopwatch()
 				_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: outageTTL, Wait: time.Duration(i%2) * time.Minute})
 				assert.ErrorIs(t, err, lock.ErrUnavailable)
-				assert.Less(t, time.Since(start), time.Second)
+				assert.Less(t, watch.Stop(), time.Second)
 			})
 			over()
 			awaitAcquire(t, l, "key", lock.Options{TTL: outageTTL, Wait: patience}, 2*time.Second)
@@ -151,9 +151,9 @@ func TestWaitersFailWhenAnOutageIsDetected(t *testing.T) {
 
 	// The outage does not cancel the lease of the local holder.
 	require.NoError(t, ours.Context().Err())
-	start := time.Now()
+	watch := testkit.StartStopwatch()
 	require.ErrorIs(t, ours.Release(t.Context()), lock.ErrUnavailable)
-	require.Less(t, time.Since(start), 250*time.Millisecond, "the release must continue in the background")
+	require.Less(t, watch.Stop(), 250*time.Millisecond, "the release must continue in the background")
 	blackHole.over(t, b)
 	release(t, acquire(t, peer, "ours", lock.Options{Wait: lock.DefaultTTL / 2}))
 	release(t, theirs)
@@ -164,6 +164,24 @@ func TestWaitersFailWhenAnOutageIsDetected(t *testing.T) {
 // before the call ahead of it detects the outage.
 func TestShortWaitDuringAnOutageIsUnavailableNotBusy(t *testing.T) {
 	t.Parallel()
+	requireShortWaitsAreUnavailable(t, func() {})
+}
+
+// The attempt of the first call consists of two waits, so it gains more from the lag than one wait does.
+func TestShortWaitOfAThrottledProcessIsUnavailableNotBusy(t *testing.T) {
+	t.Parallel()
+	if testkit.Isolate(t) {
+		return
+	}
+	requireShortWaitsAreUnavailable(t, func() {
+		for range 20 {
+			suspendProcess(t, 100*time.Millisecond)
+		}
+	})
+}
+
+// requireShortWaitsAreUnavailable starts an outage and calls for one key, and then runs meanwhile.
+func requireShortWaitsAreUnavailable(t *testing.T, meanwhile func()) {
 	b := startBackend(t)
 	l := open(t, dial(t, b.proxy.Addr()), defaultTimeout)
 	release(t, acquire(t, l, "warm", lock.Options{}))
@@ -171,12 +189,13 @@ func TestShortWaitDuringAnOutageIsUnavailableNotBusy(t *testing.T) {
 	var all sync.WaitGroup
 	for range 20 {
 		all.Go(func() {
-			start := time.Now()
+			watch := testkit.StartStopwatch()
 			_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: 20 * time.Millisecond})
 			assert.ErrorIs(t, err, lock.ErrUnavailable)
-			assert.Less(t, time.Since(start), time.Second)
+			assert.Less(t, watch.Stop(), time.Second)
 		})
 	}
+	meanwhile()
 	all.Wait()
 	b.proxy.BlackHole(false)
 }

@@ -192,19 +192,24 @@ func (ls *lease) grantAfter(sent time.Time, fence uint64) acquireResult {
 //
 // An outage also fails the calls behind it, which would otherwise discover the outage
 // one after another. A grace period and overload do not, because those calls may wait longer.
+// Overload is still the error of the calls whose wait has already ended.
 // A SameError applies to all calls that wait for this call's first result.
 func (ls *lease) fail(err error) {
 	ls.locker.backend.unregister(ls)
 	if ls.enqueued || ls.uncertain {
 		ls.locker.backend.abandon(ls, ls.tombstoneIfNeeded())
 	}
-	if errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, errGracePeriod) && !errors.Is(err, lag.ErrOverloaded) {
-		ls.turn.Fail(err)
-	} else {
+	switch {
+	case errors.Is(err, lag.ErrOverloaded):
 		ls.turn.Pass()
-		if !base.Is[*lock.SameError](err) {
-			err = errLeft
-		}
+		err = errOverloaded
+	case errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, errGracePeriod):
+		ls.turn.Fail(err)
+	case base.Is[*lock.SameError](err):
+		ls.turn.Pass()
+	default:
+		ls.turn.Pass()
+		err = errLeft
 	}
 	ls.publishFirstResult(err)
 }

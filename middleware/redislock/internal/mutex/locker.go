@@ -69,6 +69,8 @@ type backend interface {
 	outage(ls *lease, newCall bool) <-chan struct{}
 	// watched returns the server whose silence would mean an outage for a waiter.
 	watched(ls *lease) *node.Server
+	// silence returns the time since the lease's servers last replied. Any goroutine can call it.
+	silence(ls *lease) time.Duration
 
 	// routers returns one Router for each copy of a lock.
 	routers() []*route.Router

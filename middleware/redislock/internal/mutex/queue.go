@@ -225,6 +225,13 @@ func (b *queueBackend) outage(ls *lease, newCall bool) <-chan struct{} {
 
 func (b *queueBackend) watched(ls *lease) *node.Server { return ls.server }
 
+func (b *queueBackend) silence(ls *lease) time.Duration {
+	if srv := b.Next(ls.keys.lock, nil, nil); srv != nil {
+		return srv.Silence()
+	}
+	return 0
+}
+
 // waitLocally waits until ls is the head of its local queue.
 func (ls *lease) waitLocally(ctx context.Context, o lock.Options) error {
 	local := &ls.locker.local
@@ -242,8 +249,8 @@ func (ls *lease) waitLocally(ctx context.Context, o lock.Options) error {
 	if err == turn.ErrQuit {
 		return wire.ErrNoResponse
 	}
-	// A short wait can end before the head detects an outage, which must not be
-	// reported as contention.
+	// A short wait can end before the head detects an outage or overload, which must
+	// not be reported as contention.
 	if head, ok := local.Head(ls.queueKey); ok && errors.Is(err, lock.ErrBusy) {
 		if headErr := head.awaitFirstResult(ctx); headErr != nil && headErr != errLeft {
 			return headErr
@@ -266,7 +273,7 @@ func (ls *lease) enterIfFirst(ctx context.Context) (err error) {
 			continue // the head has just left
 		}
 		switch err := head.awaitFirstResult(ctx); {
-		case err == errLeft:
+		case err == errLeft, err == errOverloaded:
 		case err != nil:
 			return err
 		case ls.isDirect(): // direct calls share a queue only if they have the same work
@@ -297,20 +304,28 @@ func (ls *lease) awaitFirstResult(ctx context.Context) error {
 	if ls.hasFirstResult() {
 		return ls.firstErr
 	}
-	timeout, cancel := lag.WithTimeout(context.Background(), ls.locker.env.Timeouts.Call)
-	defer cancel()
-	select {
-	case <-ls.firstResult:
-		return ls.firstErr
-	case <-timeout.Done():
-		return nil
-	case <-outage:
-		return wire.ErrNoResponse
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	case <-ls.locker.env.Lifetime.Done():
-		return wire.ErrClosed
+	// The attempt of ls consists of several waits, and each of them grows with the lag. If the
+	// server is silent and not just busy, that attempt gets a second timeout.
+	limits := ls.locker.env.Timeouts
+	for range 2 {
+		timeout, cancel := lag.WithTimeout(context.Background(), limits.Call)
+		defer cancel()
+		select {
+		case <-ls.firstResult:
+			return ls.firstErr
+		case <-timeout.Done():
+			if ls.locker.backend.silence(ls) < limits.Step {
+				return nil
+			}
+		case <-outage:
+			return wire.ErrNoResponse
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-ls.locker.env.Lifetime.Done():
+			return wire.ErrClosed
+		}
 	}
+	return nil
 }
 
 // outageBehind returns the outage channel for a call behind ls. Until ls has a result,

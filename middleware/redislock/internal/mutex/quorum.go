@@ -127,6 +127,8 @@ func (q *quorumBackend) watched(*lease) *node.Server {
 	return members[len(members)-q.Majority]
 }
 
+func (q *quorumBackend) silence(ls *lease) time.Duration { return q.watched(ls).Silence() }
+
 // A ballot describes a command for all members.
 type ballot struct {
 	call   func(member int) *node.Call // a nil call skips the member
