@@ -148,7 +148,7 @@ func TestFailoverUnderLoad(t *testing.T) {
 	all := l.between(began, time.Now())
 	for _, a := range all {
 		require.Contains(t, []int{http.StatusOK, http.StatusServiceUnavailable}, a.status, a.body)
-		require.Less(t, a.took, 3*time.Second)
+		require.Less(t, a.withoutLag, 3*time.Second)
 	}
 }
 

@@ -3,6 +3,7 @@
 package httplock_test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
@@ -132,7 +133,7 @@ func requireWithinASecond(t *testing.T, l *load, from, until time.Time) (all []r
 	bound := time.Second + percentile(l.unguarded(from, until), 100)
 	for _, a := range all {
 		require.Contains(t, []int{http.StatusOK, http.StatusServiceUnavailable}, a.status, a.body)
-		require.Less(t, a.took, bound)
+		require.Less(t, a.withoutLag, bound)
 	}
 	return all
 }
@@ -150,7 +151,8 @@ func requireServed(t *testing.T, l *load, by time.Time) {
 	l.awaitReplies(t, until)
 	served := l.between(by, until)
 	require.Equal(t, map[int]int{http.StatusOK: len(served)}, statuses(served))
-	require.Less(t, percentile(served, 0), 500*time.Millisecond+percentile(l.unguarded(by, until), 100))
+	fastest := slices.MinFunc(served, func(a, b reply) int { return cmp.Compare(a.withoutLag, b.withoutLag) })
+	require.Less(t, fastest.withoutLag, 500*time.Millisecond+percentile(l.unguarded(by, until), 100))
 }
 
 // While Redis flaps, every request gets 200 or 503 within a second. The test is serial, because

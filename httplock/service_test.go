@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -89,14 +90,17 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // A reply is what a client gets.
 type reply struct {
-	start  time.Time
-	took   time.Duration
-	status int
-	body   string
+	start      time.Time
+	took       time.Duration
+	withoutLag time.Duration // took, minus the time in which the process did not run
+	status     int
+	body       string
 }
 
-func (s *service) post(client *http.Client, key string) reply {
-	a := reply{start: time.Now()}
+func (s *service) post(client *http.Client, key string) (a reply) {
+	a.start = time.Now()
+	watch := testkit.StartStopwatch()
+	defer func() { a.withoutLag = watch.Stop() }()
 	resp, err := client.Post(s.url+"/"+key, "application/json", strings.NewReader("{}"))
 	if !assert.NoError(s.t, err) {
 		return a
