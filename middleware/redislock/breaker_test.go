@@ -101,7 +101,7 @@ func TestOnlyTheFirstCallOfAnOutageIsSlow(t *testing.T) {
 	}
 	for name, start := range topologies {
 		t.Run(name, func(t *testing.T) {
-			if name != "quorum" { // Its 5 ms include round trips to the remaining master.
+			if name != "quorum" { // The 5 ms of its Interrupt include a round trip to the remaining master.
 				t.Parallel()
 			}
 			l, begin, over := start(t)

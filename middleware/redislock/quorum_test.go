@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -110,6 +111,21 @@ func TestQuorumIsUnavailableWithoutAMajority(t *testing.T) {
 			release(t, acquireAfterRecovery(t, l, "key", ttl))
 		})
 	}
+}
+
+func TestQuorumSendsNoAcquireDuringAKnownOutage(t *testing.T) {
+	t.Parallel()
+	servers := redistest.StartMasters(t, 3)
+	l := openQuorum(t, addrsOf(servers), defaultTimeout)
+	servers[0].Kill()
+	servers[1].Kill()
+	eventually(t, func() bool { // until both circuit breakers are open
+		_, err := l.Acquire(t.Context(), "first", lock.Options{})
+		return strings.Count(fmt.Sprint(err), "does not respond") == 2
+	})
+	err := requireAcquireFails(t, l, "key", lock.Options{Wait: patience})
+	require.ErrorContains(t, err, "1 of 3 servers answer")
+	require.Empty(t, servers[2].Keys("*{key}*"))
 }
 
 // The calls include the renewal of a lease whose TTL is shorter than the time needed to detect

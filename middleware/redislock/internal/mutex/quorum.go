@@ -226,7 +226,11 @@ func (q *quorumBackend) unavailable(vs votes) error {
 			reasons = append(reasons, q.Members[member].Name+": "+v.Err.Error())
 		}
 	}
-	return wire.Unavailable(fmt.Errorf("%d of %d servers answer: %s", vs.count(known), len(vs), strings.Join(reasons, "; ")))
+	return q.tooFewReplies(vs.count(known), reasons)
+}
+
+func (q *quorumBackend) tooFewReplies(replies int, reasons []string) error {
+	return wire.Unavailable(fmt.Errorf("%d of %d servers answer: %s", replies, len(q.Members), strings.Join(reasons, "; ")))
 }
 
 // A tally counts, for one lease, the members that replied with each status.

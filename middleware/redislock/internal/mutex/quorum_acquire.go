@@ -37,12 +37,30 @@ type attempt struct {
 
 // acquire repeats the attempt once for each member that the quorum can lose.
 func (q *quorumBackend) acquire(ctx context.Context, ls *lease, maxWait time.Duration) (acquireResult, error) {
+	if err := q.checkBreakers(); err != nil {
+		return acquireResult{}, err
+	}
 	for lost := 1; ; lost++ {
 		a := q.newAttempt(ls)
 		if r, err := a.run(ctx, maxWait); !a.lostMember || ctx.Err() != nil || q.Blocks(lost) {
 			return r, err
 		}
 	}
+}
+
+// checkBreakers returns an error if a majority of the circuit breakers is open. The other members
+// can then neither grant nor deny the lock, so an attempt would only need a roll-back.
+func (q *quorumBackend) checkBreakers() error {
+	var reasons []string
+	for _, srv := range q.Members {
+		if srv.Breaker.Open.IsSet() {
+			reasons = append(reasons, srv.Name+": "+srv.Breaker.Err().Error())
+		}
+	}
+	if len(reasons) < q.Majority {
+		return nil
+	}
+	return q.tooFewReplies(len(q.Members)-len(reasons), reasons)
 }
 
 func (a *attempt) run(ctx context.Context, maxWait time.Duration) (r acquireResult, err error) {
