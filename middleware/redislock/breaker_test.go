@@ -127,31 +127,26 @@ func TestWaitersFailWhenAnOutageIsDetected(t *testing.T) {
 	b := startBackend(t)
 	l, peer := open(t, dial(t, b.proxy.Addr()), defaultTimeout), open(t, b.Client())
 	theirs, ours := acquire(t, peer, "key", lock.Options{TTL: longTTL}), acquire(t, l, "ours", lock.Options{TTL: longTTL})
-	failedAt := make(chan time.Time, 20)
-	for i := range cap(failedAt) {
+	failures := make(chan error, 20)
+	for i := range cap(failures) {
 		go func() {
 			_, err := l.Acquire(t.Context(), []string{"key", "ours"}[i%2], lock.Options{Wait: time.Minute})
-			assert.ErrorIs(t, err, lock.ErrUnavailable)
-			failedAt <- time.Now()
+			failures <- err
 		}()
 	}
 	awaitQueue(t, b.Server, 1)
 
 	blackHole.begin(t, b)
 	requireAcquireFails(t, l, "another", lock.Options{})
-	noticed := time.Now()
-	for range cap(failedAt) {
-		select {
-		case at := <-failedAt:
-			require.Less(t, at.Sub(noticed), 750*time.Millisecond) // a probe must fail too
-		case <-time.After(patience):
-			require.Fail(t, "a waiter did not return")
-		}
+	watch := testkit.StartStopwatch()
+	for range cap(failures) {
+		require.ErrorIs(t, receive(t, failures), lock.ErrUnavailable)
 	}
+	require.Less(t, watch.Stop(), 750*time.Millisecond) // a probe must fail too
 
 	// The outage does not cancel the lease of the local holder.
 	require.NoError(t, ours.Context().Err())
-	watch := testkit.StartStopwatch()
+	watch = testkit.StartStopwatch()
 	require.ErrorIs(t, ours.Release(t.Context()), lock.ErrUnavailable)
 	require.Less(t, watch.Stop(), 250*time.Millisecond, "the release must continue in the background")
 	blackHole.over(t, b)

@@ -14,6 +14,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/runs"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
@@ -69,10 +71,38 @@ func TestOneSilentConnectionOfAPausedProcessIsNotOverload(t *testing.T) {
 		return
 	}
 	requireSilentBatchIsRepeated(t, func(l *redislock.Locker) {
+		suspendProcess(t, 2500*time.Millisecond)
 		_, err := l.Interrupt(t.Context(), "other") // Redis replies on another connection
 		assert.NoError(t, err)
-		suspendProcess(t, 500*time.Millisecond)
 	})
+}
+
+// When an outage begins, the replies to other calls can still be on their way.
+func TestOutageIsNotOverloadAfterALastReplyAndAPause(t *testing.T) {
+	t.Parallel()
+	if testkit.Isolate(t) {
+		return
+	}
+	b := startBackend(t)
+	silenced := make(chan struct{}, 1)
+	l := open(t, dialHooked(t, b.proxy.Addr(), 4, func(c *hookedConn, sent string) {
+		if strings.Contains(sent, lockKey("key")) {
+			c.silent.Store(true)
+			base.TrySend(silenced, struct{}{})
+		}
+	}), redislock.WithTimeout(2*time.Second))
+	release(t, acquire(t, l, "warm", lock.Options{}))
+	pending := acquireLater(t.Context(), l, lock.Options{})
+	receive(t, silenced)
+	_, err := l.Interrupt(t.Context(), "other")
+	require.NoError(t, err)
+	b.proxy.BlackHole(true)
+	suspendProcess(t, 500*time.Millisecond)
+
+	err = receive(t, pending).err
+	require.ErrorIs(t, err, lock.ErrUnavailable)
+	require.NotErrorIs(t, err, lag.ErrOverloaded, "overload would not select the fallback")
+	b.proxy.BlackHole(false)
 }
 
 // requireSilentBatchIsRepeated silences the connection of one batch, and calls meanwhile in another

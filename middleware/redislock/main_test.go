@@ -374,14 +374,14 @@ func tokenOf(c redistest.Call) string {
 func pause(d time.Duration) { <-time.After(d) }
 
 // receive returns the next value from the channel, or fails the test after a timeout.
-func receive(t *testing.T, from <-chan error) error {
+func receive[T any](t *testing.T, from <-chan T) T {
 	t.Helper()
 	select {
-	case err := <-from:
-		return err
+	case v := <-from:
+		return v
 	case <-time.After(patience):
 		require.Fail(t, "timed out waiting for a result")
-		return nil
+		return *new(T)
 	}
 }
 

@@ -139,9 +139,10 @@ func (srv *Server) execWithin(client redisconn.Sender, timeout time.Duration, ca
 }
 
 // blameLag turns a timeout into overload if the process has lagged, and the server has replied to
-// other calls since start. spent is the time since start without the lag.
+// other calls in the second half of the wait. Earlier replies can be the last ones before an
+// outage. spent is the time since start without the lag.
 func (srv *Server) blameLag(err error, start time.Time, spent time.Duration) error {
-	if wire.IsUnreachable(err) && lagged(start, spent) && srv.repliedSince(start) {
+	if wire.IsUnreachable(err) && lagged(start, spent) && srv.Silence() < time.Since(start)/2 {
 		return lag.ErrOverloaded
 	}
 	return err
