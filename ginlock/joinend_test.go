@@ -220,6 +220,7 @@ func TestHandlerIsCancelledWhenAllClientsDisconnect(t *testing.T) {
 		r := request(t, "POST", srv.URL, "").WithContext(ctx)
 		go func() { errs <- sitetest.Read(srv.Client().Do(r)).Err }()
 	}
+	receive(t, g.inside, "the handler") // followers can join before it starts
 	awaitFollowers(t, 2)
 	close(g.open)
 	disconnect()

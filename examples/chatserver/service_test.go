@@ -126,6 +126,8 @@ func awaitSubscribers(t *testing.T, client *redis.Client, want int) {
 // awaitFollowers waits until want pods read another pod's response from Redis.
 func awaitFollowers(t *testing.T, srv *redistest.Server, want int) {
 	t.Helper()
+	// A follower also reads while it waits for the leader's pod to accept it and create a stream.
+	require.Eventually(t, func() bool { return len(srv.Keys("reqlock:*:lock:*")) > 0 }, 20*time.Second, time.Millisecond, "no stream")
 	require.Eventually(t, func() bool {
 		info, err := srv.Client().InfoMap(t.Context(), "clients").Result()
 		return assert.NoError(t, err) && info["Clients"]["blocked_clients"] == strconv.Itoa(want)

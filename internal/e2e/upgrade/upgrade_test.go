@@ -161,6 +161,7 @@ func testJoin(t *testing.T, s *service) {
 	leader := send(t, s.first, r)
 	handler := s.started(t, leader)
 	follower := send(t, s.second, r)
+	s.await(t, "the leader accepts the follower", func() bool { return len(s.redis.Keys("reqlock:{k}:lock:*")) > 0 })
 	s.await(t, "the follower reads the leader's stream", func() bool {
 		return s.redis.Client().InfoMap(t.Context(), "clients").Item("Clients", "blocked_clients") == "1"
 	})
