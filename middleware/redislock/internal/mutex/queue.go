@@ -304,8 +304,8 @@ func (ls *lease) awaitFirstResult(ctx context.Context) error {
 	if ls.hasFirstResult() {
 		return ls.firstErr
 	}
-	// The attempt of ls consists of several waits, and each of them grows with the lag. If the
-	// server is silent and not just busy, that attempt gets a second timeout.
+	// The attempt of ls consists of several waits that each grow with the lag, so it can outlast
+	// one timeout. The caller waits a second time if the server is silent and not just busy.
 	limits := ls.locker.env.Timeouts
 	for range 2 {
 		timeout, cancel := lag.WithTimeout(context.Background(), limits.Call)
