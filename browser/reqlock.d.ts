@@ -18,6 +18,12 @@ export interface Options {
   streamURL?: string | URL;
   /** The route of Guard.Stop. */
   stopURL?: string | URL;
+  /**
+   * Whether the server replays every route that this client calls. If so, the client also repeats a request that may
+   * have run: after a gateway error, or beside a slow attempt. By default, a call is idempotent if the client has a
+   * streamURL, or if the call has the caller's own Idempotency-Key.
+   */
+  idempotent?: boolean;
   /** Headers that are set on every request. A function is called for each attempt, so it can refresh a token. */
   headers?: HeadersInit | (() => HeadersInit | Promise<HeadersInit>);
   /** A replacement for the global fetch. */

@@ -30,6 +30,7 @@ const responseKeys = new WeakMap();
 
 /** @type {typeof import("./reqlock.d.ts").createClient} */
 export function createClient(options = {}) {
+  if (typeof (options.idempotent ?? false) !== "boolean") throw new TypeError("reqlock: the option idempotent must be true or false");
   const status = new Status(options.onStatus);
   const keys = new Keys();
   /** @type {Set<Call>} The messages and resumed answers that have not ended. */
@@ -284,6 +285,9 @@ class Call {
     /** @type {Kind} */
     this.kind = ["GET", "HEAD", "OPTIONS"].includes(method) ? "other" : "message";
     if (method === "GET" && url === this.streamURL) this.kind = "resume";
+    const expectsReplay = options.idempotent ?? Boolean(this.streamURL || this.headers.get("Idempotency-Key"));
+    /** Whether the call's own request can be repeated although it may have run. */
+    this.idempotent = this.kind === "resume" || expectsReplay;
     if (this.kind === "message" && this.streamURL) {
       // With this type, the guard sends an event ID before the first event.
       this.headers.set("Accept", `${this.headers.get("Accept") ?? "*/*"}, text/event-stream;q=0.9`);
@@ -458,8 +462,8 @@ function resolve(url, base) {
 /**
  * An Exchange repeats one request until its response is final.
  *
- * A dead connection looks like a long queue or a slow upload. So a silent attempt stays open while
- * another one starts, and the first final response wins. The Idempotency-Key prevents a second run.
+ * A dead connection looks like a long queue or a slow upload. If the request is idempotent, a silent attempt
+ * therefore stays open while another one starts, and the first final response wins.
  */
 class Exchange {
   /** @type {Attempt[]} The oldest attempt without a result, and the newest one. */
@@ -470,6 +474,7 @@ class Exchange {
   #target;
   #backoff;
   #guardRoute;
+  #gatewayRetry; // whether the call's own request is repeated after a gateway error
   #patience;
   #timeout;
 
@@ -484,7 +489,8 @@ class Exchange {
     this.#call = call;
     this.#backoff = backoff;
     this.#guardRoute = guardRoute;
-    this.#patience = Math.min(minPatience + uploadTime, maxPatience);
+    this.#gatewayRetry = call.idempotent || call.kind !== "message";
+    this.#patience = guardRoute || call.idempotent ? Math.min(minPatience + uploadTime, maxPatience) : Infinity;
     this.#timeout = timeout + uploadTime;
   }
 
@@ -529,7 +535,7 @@ class Exchange {
   /** pauseAfter returns the ms until the next attempt, or undefined if the result is final. @param {Reply | Failure} result */
   #pauseAfter(result) {
     if ("error" in result) return result.transient ? this.#backoff.next() : undefined;
-    const retry = retryRule(result, this.#guardRoute);
+    const retry = retryRule(result, this.#guardRoute, this.#gatewayRetry);
     if (retry === "never") return undefined;
     if (this.#open.length > 0) this.#backoff.refill(); // The server responds, so the open attempt may be healthy.
     if (result.code === "in_progress") this.#errorRetries = 0; // The earlier errors did not come from the handler.
@@ -681,10 +687,10 @@ class Answer {
     return Boolean(this.#call.streamURL && this.#lastID);
   }
 
-  /** canRestart reports whether the stream should have an ID, but nothing has arrived. */
+  /** canRestart reports whether the request can be repeated because its stream should have an ID, but nothing has arrived. */
   #canRestart() {
-    const { streamURL, kind } = this.#call;
-    return Boolean(streamURL) && kind !== "other" && this.#delivered === 0;
+    const { streamURL, kind, idempotent } = this.#call;
+    return Boolean(streamURL) && idempotent && kind !== "other" && this.#delivered === 0;
   }
 
   /**
@@ -898,17 +904,19 @@ function settles({ response: { status, headers }, code }) {
 /**
  * retryRule returns how often a request is repeated after a reply. A handler can send the same status as a
  * gateway, and each retry would run that handler again.
- * @param {Reply} reply @param {boolean} guardRoute @returns {"never" | "few" | "always"}
+ * @param {Reply} reply @param {boolean} guardRoute @param {boolean} gatewayRetry @returns {"never" | "few" | "always"}
  */
-function retryRule({ response: { ok, status, headers }, code }, guardRoute) {
+function retryRule({ response: { ok, status, headers }, code }, guardRoute, gatewayRetry) {
   const advice = headers.get("X-Should-Retry");
   if (ok || advice === "false") return "never";
   if (advice === "true" || status === 503) return "always";
   if (status === 429) return code === "insufficient_quota" ? "never" : "always"; // CORS can hide X-Should-Retry.
   if (status === 409) return code === "in_progress" ? "always" : "never";
   if (code === "max_hold" || headers.get("Idempotency-Replayed") === "true") return "never";
-  if ([502, 504, 520, 521, 522, 523, 524].includes(status)) return guardRoute ? "always" : "few";
-  return guardRoute && status >= 500 ? "few" : "never";
+  const gatewayError = [502, 504, 520, 521, 522, 523, 524].includes(status);
+  if (!guardRoute) return gatewayError && gatewayRetry ? "few" : "never";
+  if (gatewayError) return "always";
+  return status >= 500 ? "few" : "never";
 }
 
 /** retryAfter returns the pause in ms that a response asks for, or 0. @param {Response} response */

@@ -72,13 +72,11 @@ for (const [name, first, retried] of [
   ["429", denial(429, "session_busy"), true],
   ["503", denial(503, "unavailable"), true],
   ["X-Should-Retry: true", denial(500, "x", { "X-Should-Retry": "true" }), true],
-  ["X-Should-Retry: false", denial(429, "session_busy", { "X-Should-Retry": "false" }), false],
+  ["429 with X-Should-Retry: false", denial(429, "session_busy", { "X-Should-Retry": "false" }), false],
   ["a used-up budget", denial(429, "insufficient_quota"), false],
   ["a Retry-After of an hour", denial(503, "unavailable", { "Retry-After": "3600" }), false],
   ["409 outcome_unknown", denial(409, "outcome_unknown"), false],
   ["500", denial(500, "x"), false],
-  ["504 max_hold", denial(504, "max_hold"), false],
-  ...[502, 504, 520, 524].map((status) => [`a gateway's ${status}`, page(status), true]),
 ]) {
   test(`${name} is ${retried ? "retried with the same key and body" : "not retried"}`, async (t) => {
     skipPauses(t);
@@ -97,17 +95,23 @@ test("retries obey Retry-After and end after two minutes", async (t) => {
   assert.deepEqual(pauses, [7500, ...Array(12).fill(9000)]);
 });
 
-test("a handler's own 502 is repeated only a few times", async (t) => {
+test("a handler's own 502 is repeated only a few times, and the guard's 504 is not repeated", async (t) => {
   skipPauses(t);
-  const s = await serve(t, denial(502, "no_model"));
-  for (const init of [post, {}]) assert.equal((await createClient().fetch(s.url, init)).status, 502);
-  assert.equal(s.requests.length, 2 * 5);
+  for (const [step, attempts] of [[denial(502, "no_model"), 5], [denial(504, "max_hold"), 1]]) {
+    const s = await serve(t, step);
+    for (const init of [post, {}]) assert.equal((await createClient({ idempotent: true }).fetch(s.url, init)).ok, false);
+    assert.deepEqual(s.requests.map((r) => r.key), [...Array(attempts).fill(s.requests[0].key), ...Array(attempts).fill(undefined)]);
+  }
+});
+
+test("the option idempotent must be a boolean", () => {
+  assert.throws(() => createClient({ idempotent: "false" }), /idempotent must be true or false/);
 });
 
 test("a dead pod in the load balancer does not end the wait for an earlier attempt", async (t) => {
   skipPauses(t);
   const s = await serve(t, ...Array(8).fill([page(502), denial(409, "in_progress")]).flat(), json(201, {}));
-  assert.equal((await createClient().fetch(s.url, post)).status, 201);
+  assert.equal((await createClient({ idempotent: true }).fetch(s.url, post)).status, 201);
 });
 
 // Each call of a row gets one response for all its attempts. The last call shows whether the key was kept.

@@ -6,12 +6,13 @@ import { createClient } from "./reqlock.js";
 
 const url = "http://127.0.0.1/messages";
 const post = { method: "POST", body: "hello" };
+const chat = { streamURL: "http://127.0.0.1/stream", stopURL: "http://127.0.0.1/stop" };
 const second = 1000;
 const minute = 60 * second;
 
 // simulate answers the nth request with the nth step. It runs the action until that ends, and resolves to
 // the action's value or error, the time, and the requests.
-async function simulate(t, steps, action) {
+async function simulate(t, steps, action, options = chat) {
   let now = 0;
   const timers = new Set();
   t.mock.method(globalThis, "setTimeout", (run, ms = 0) => {
@@ -30,7 +31,7 @@ async function simulate(t, steps, action) {
     });
   };
   let result;
-  action(createClient({ streamURL: "http://127.0.0.1/stream", stopURL: "http://127.0.0.1/stop", fetch })).then(
+  action(createClient({ ...options, fetch })).then(
     (value) => (result = { value }),
     (error) => (result = { error }),
   );
@@ -98,13 +99,14 @@ test("an upload of 45 seconds does not share the line with a second attempt", as
   assert.equal((await simulate(t, [after(45 * second, paid)], upload)).requests.length, 1);
 });
 
-for (const [name, steps, action, took] of [
+for (const [name, steps, action, took, options] of [
   ["a message", [silent], send(post), 10 * minute],
+  ["a call that is not idempotent", [silent], send(post), 10 * minute, {}],
   ["a stream without IDs", [stalls("data: one\n\n")], send(post), 10 * minute],
   ["a named Stop", [stalls(first), silent], sendAndStop, 2 * minute],
 ]) {
   test(`${name} fails after endless silence`, async (t) => {
-    const result = await simulate(t, steps, action);
+    const result = await simulate(t, steps, action, options);
     assert.deepEqual([result.error.code, Math.round(result.took / second)], ["network", took / second]);
   });
 }
@@ -113,3 +115,46 @@ test("a silent Stop without a name is not repeated", async (t) => {
   const { error, took, requests } = await simulate(t, [stalls(first), silent], async (client) => (await client.resume()) && client.stop());
   assert.deepEqual([error.code, took, requests.length], ["network", 10 * second, 2]);
 });
+
+const keyed = { ...post, headers: { "Idempotency-Key": "mine" } };
+const notIdempotent = { ...chat, idempotent: false };
+const gatewayError = (status) => (respond) => respond(new Response("<html>", { status }));
+for (const [name, options, init, idempotent] of [
+  ["a POST", {}, post, false],
+  ["a POST of a client with only a stopURL", { stopURL: chat.stopURL }, post, false],
+  ["a POST of a client with a streamURL", chat, post, true],
+  ["a POST with the caller's own Idempotency-Key", {}, keyed, true],
+  ["a POST with idempotent: true", { idempotent: true }, post, true],
+  ["a POST with idempotent: false, a streamURL and the caller's own Idempotency-Key", notIdempotent, keyed, false],
+  ["a GET", {}, {}, false],
+  ["a GET with idempotent: true", { idempotent: true }, {}, true],
+]) {
+  test(`${name} is ${idempotent ? "repeated" : "not repeated"} while it is slow`, async (t) => {
+    const { value, requests } = await simulate(t, [after(30 * second, paid)], send(init), options);
+    assert.deepEqual([value, requests.length], ['"paid"', idempotent ? 2 : 1]);
+  });
+
+  const repeated = idempotent || !init.method;
+  test(`${name} is ${repeated ? "repeated" : "not repeated"} after a gateway error`, async (t) => {
+    for (const status of [502, 504, 520, 521, 522, 523, 524]) {
+      const { value } = await simulate(t, [gatewayError(status), paid], send(init), options);
+      assert.equal(value, repeated ? '"paid"' : "<html>", `status ${status}`);
+    }
+  });
+}
+
+for (const [name, step] of [["is silent", stalls("")], ["ends", whole("")]]) {
+  test(`a message that is not idempotent is not repeated if its stream ${name} before the first event`, async (t) => {
+    assert.equal((await simulate(t, [step, whole(done)], send(post), notIdempotent)).requests.length, 1);
+  });
+}
+
+for (const [name, steps, action, value] of [
+  ["resume", [silent, gatewayError(502), whole(done)], async (client) => (await client.resume()).text(), done],
+  ["a reconnect", [stalls(first), silent, gatewayError(502), whole(done)], send(post), first + done],
+  ["a named Stop", [stalls(first), silent, gatewayError(502), json(200, { stopped: true })], sendAndStop, true],
+]) {
+  test(`${name} is repeated even with idempotent: false`, async (t) => {
+    assert.equal((await simulate(t, steps, action, notIdempotent)).value, value);
+  });
+}

@@ -110,7 +110,7 @@ class User {
   // Each action resolves to the invariant that is broken, if any.
 
   async pay() {
-    const client = createClient();
+    const client = createClient({ idempotent: true });
     await untilSuccess(async () => (await client.fetch(`${this.url}/pay/${this.id}`, { method: "POST", body: this.body })).ok);
     if ((await this.state()).runs !== 1) return "a payment has not run once";
   }
