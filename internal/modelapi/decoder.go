@@ -235,6 +235,7 @@ func (d *decoder) result(complete, final bool) Result {
 		r.tally.answer = d.unknown
 		r.tally.outdated = r.HasOutput() && !d.usage.coversOutput(&d.usage)
 	}
-	r.Rejected = d.startsWithError && !r.HasOutput() && !r.HasUsage()
+	providerFailed := d.startsWithError || (d.failed && !d.cancelled)
+	r.Rejected = providerFailed && !r.HasOutput() && !d.hasUnsized && !r.HasUsage()
 	return r
 }

@@ -136,6 +136,7 @@ func (e *geminiEvent) apply(_ *envelope, p *progress) bool {
 		p.addChoices(&e.candidates)
 		p.addThoughts(e.thoughts)
 		p.canEnd = e.blocked || len(p.finished) > 0 // the stream has no end marker
+		p.paused = p.awaitsTool
 	}
 	if e.embedding {
 		p.known, p.embedding = true, true

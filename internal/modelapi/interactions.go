@@ -151,6 +151,8 @@ func (e *interactionEvent) apply(env *envelope, p *progress) bool {
 		p.id = string(e.id)
 	case "step.start":
 		p.beginPart(e.isAnswer)
+	case "step.delta":
+		p.hasUnsized = true // The delta can be an image, for example.
 	case "step.stop":
 		p.endPart()
 	case "interaction.completed":
@@ -171,8 +173,10 @@ func (e *interactionEvent) end(p *progress) {
 	p.id = string(e.id)
 	p.report(&e.usage)
 	switch string(e.status) {
-	case "failed", "cancelled":
+	case "failed":
 		p.failed = true
+	case "cancelled":
+		p.failed, p.cancelled = true, true
 	case "queued", "in_progress":
 		p.background = true
 	}

@@ -68,6 +68,7 @@ func (e *ollamaEvent) apply(env *envelope, p *progress) bool {
 		p.beginResponse()
 	}
 	p.addOutput(e.output)
+	p.paused = p.awaitsTool
 	p.report(&e.usage)
 	p.embedding = !e.hasDone // Embeddings have no member "done".
 	p.done = e.done || p.embedding

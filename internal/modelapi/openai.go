@@ -1,6 +1,7 @@
 package modelapi
 
 import (
+	"bytes"
 	"net/http"
 	"strings"
 
@@ -85,6 +86,7 @@ type chatEvent struct {
 	noChoices  bool // "choices" is empty or null
 	hasUsage   bool
 	failed     bool
+	endsCall   bool // the chunk can have the end of a tool call's arguments
 	choices    choices
 	usage      usage
 }
@@ -104,6 +106,8 @@ func (e *chatEvent) collect(v value, _ *hints) {
 	case ".choices.#.finish_reason":
 		e.choices.current.finished = v.hasText()
 		e.failed = e.failed || v.is("error")
+	case ".choices.#.delta.tool_calls.#.function.arguments":
+		e.endsCall = v.Len > jsonscan.MaxText || bytes.HasSuffix(v.Text, []byte("}"))
 	case ".choices.#":
 		e.recognised = e.recognised || v.isObject()
 		e.choices.endChoice(v)
@@ -132,7 +136,7 @@ func (e *chatEvent) apply(env *envelope, p *progress) bool {
 	}
 	if e.recognised {
 		p.addChoices(&e.choices)
-		p.failed = p.failed || e.failed
+		p.failed, p.paused = p.failed || e.failed, p.paused || e.endsCall
 	}
 	if e.embedding {
 		p.known, p.embedding = true, true

@@ -9,6 +9,8 @@ type progress struct {
 	background  bool   // the model continues without the client
 	known       bool
 	failed      bool
+	cancelled   bool           // the failure comes from the caller, and not from the provider
+	hasUnsized  bool           // the model has produced output that the tally cannot estimate, such as audio
 	done        bool           // the API's end marker has arrived
 	needsDone   bool           // the stream continued after [DONE], so it needs another one
 	canEnd      bool           // the stream needs no end marker if every choice has finished

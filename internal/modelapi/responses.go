@@ -56,6 +56,7 @@ type responsesEvent struct {
 	failed     bool
 	running    bool
 	background bool
+	interim    bool // the model continues after the output item of this event
 	id         []byte
 	output     content
 	usage      usage
@@ -69,6 +70,10 @@ func (e *responsesEvent) collect(v value, h *hints) {
 		h.readModel(v)
 	case ".item.type":
 		h.awaitsTool = !v.is("message")
+		switch string(v.Text) {
+		case "reasoning", "compaction", "web_search_call", "file_search_call", "code_interpreter_call", "mcp_call", "mcp_list_tools":
+			e.interim = true
+		}
 	case ".object":
 		e.isResponse = v.is("response")
 	case ".sequence_number", ".output_index":
@@ -113,12 +118,15 @@ func (e *responsesEvent) apply(env *envelope, p *progress) bool {
 		p.done, p.failed = true, p.failed || e.failed
 	case "failed":
 		p.done, p.failed = true, true
-	case "queued", "in_progress", "output_item.done":
+	case "queued", "in_progress":
 	case "output_item.added":
 		p.paused = false
-	case "output_text.done", "refusal.done", "function_call_arguments.done":
+	case "output_item.done":
+		p.paused, p.hasUnsized = !e.interim, p.hasUnsized || p.awaitsTool
+	case "output_text.done", "refusal.done", "function_call_arguments.done", "custom_tool_call_input.done":
 		recognised, p.paused = e.numbered, true
-	case "audio.delta", "output_audio.delta": // the delta is not text
+	case "audio.delta", "output_audio.delta", "image_generation_call.partial_image":
+		p.hasUnsized = true
 	case "output_text.delta", "function_call_arguments.delta", "reasoning_summary_text.delta":
 		p.addOutput(e.output)
 	default: // a rarer event, or an application's own event with a similar name

@@ -21,7 +21,7 @@ type Result struct {
 	Complete bool
 	// Failed reports an error event in a stream, or a body that is an error or has the status "failed".
 	Failed bool
-	// Rejected reports that the response starts with an error, and has neither output nor usage.
+	// Rejected reports that the provider has sent an error, and neither output nor usage.
 	Rejected bool
 	// Ending reports that a stream has sent a whole answer, so that probably only the usage and the
 	// end marker follow.

@@ -95,12 +95,23 @@ func (t *Tap) Format() Format {
 	return f
 }
 
-// Peek returns the result of an event stream so far, without ending the response.
+// Peek returns the result of a stream of events or JSON lines so far, without ending the response.
 func (t *Tap) Peek() Result {
-	if t.stream == nil {
-		return Result{}
+	if d := t.streamDecoder(); d != nil {
+		return d.streamResult(false)
 	}
-	return t.stream.decoder.streamResult(false)
+	return Result{}
+}
+
+// streamDecoder returns nil unless t reads a stream of events or JSON lines.
+func (t *Tap) streamDecoder() *decoder {
+	if t.stream != nil {
+		return &t.stream.decoder
+	}
+	if body, ok := t.reader.(*jsonBody); ok && t.format.Framing == JSONLines && !body.foreign {
+		return &body.decoder
+	}
+	return nil
 }
 
 // InEvent reports whether an event stream has stopped inside an event.
@@ -258,12 +269,7 @@ func (w *finalWatcher) Write(p []byte) (int, error) {
 }
 
 func (t *Tap) atFinalEvent() bool {
-	var d *decoder
-	if t.stream != nil {
-		d = &t.stream.decoder
-	} else if body, ok := t.reader.(*jsonBody); ok && t.format.Framing == JSONLines {
-		d = &body.decoder
-	}
+	d := t.streamDecoder()
 	if d == nil {
 		return false
 	}

@@ -77,7 +77,9 @@ func (e *vercelEvent) apply(env *envelope, p *progress) bool {
 	}
 	switch string(env.eventType) {
 	case "start", "start-step":
-		p.done = false
+		p.done, p.paused = false, false
+	case "text-end":
+		p.paused = true
 	case "text-delta", "reasoning-delta":
 		p.addOutput(e.delta)
 	case "tool-input-delta":
@@ -87,10 +89,11 @@ func (e *vercelEvent) apply(env *envelope, p *progress) bool {
 		if !e.streamsInput {
 			p.addOutput(e.input)
 		}
+		p.paused = true
 	case "finish":
 		p.done, p.failed = true, p.failed || e.failed
 	case "abort":
-		p.failed = true
+		p.failed, p.cancelled = true, true
 	}
 	e.usage.placeCache()
 	if e.usage.cachedTokens() > e.usage.input.n { // Version 5 passes on Anthropic's counts, which exclude the cache.

@@ -60,9 +60,9 @@ func (b *callBody) Close() error {
 // drainTime is the longest wait for the usage of a whole answer.
 const drainTime = 200 * time.Millisecond
 
-// awaitUsage discards the rest of the body if the answer has ended but its usage has not arrived.
-// A caller that leaves after the last token would otherwise be charged an estimate. If the answer
-// continues, awaitUsage returns immediately.
+// awaitUsage discards the rest of the body if a text or a tool call has ended but the usage has not
+// arrived. A caller that leaves after the last token would otherwise be charged an estimate. If the
+// answer continues, awaitUsage returns immediately.
 func (c *call) awaitUsage() {
 	if !c.reading.TryLock() {
 		return

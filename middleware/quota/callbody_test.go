@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -62,6 +63,22 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 		return stream(`{"event_type":"interaction.created","interaction":{}}`,
 			`{"event_type":"step.start","step":{"type":"`+kind+`"}}`, `{"event_type":"step.stop"}`)
 	}
+	item := func(kind string) string {
+		return stream(`{"type":"response.output_item.added","item":{"type":"`+kind+`"}}`, `{"type":"response.output_item.done","item":{"type":"`+kind+`"}}`)
+	}
+	chatCall := func(arguments string) string {
+		return stream(`{"choices":[{"delta":{"tool_calls":[{"function":{"arguments":"` + arguments + `"}}]}}]}`)
+	}
+	var (
+		customCall  = stream(`{"type":"response.custom_tool_call_input.done","output_index":0}`)
+		geminiCall  = stream(`{"candidates":[{"content":{"parts":[{"functionCall":{"name":"f"}}]}}]}`)
+		geminiUsage = stream(`{"candidates":[{"finishReason":"STOP"}],"usageMetadata":{"promptTokenCount":4,"candidatesTokenCount":5}}`)
+		ollamaCall  = `{"model":"m","message":{"content":"","tool_calls":[{"function":{"name":"f"}}]},"done":false}` + "\n"
+		ollamaUsage = `{"model":"m","message":{"content":""},"done":true,"prompt_eval_count":4,"eval_count":5}` + "\n"
+		vercelCall  = stream(`{"type":"tool-input-available","toolCallId":"c","input":{}}`)
+		vercelText  = stream(`{"type":"text-delta","id":"t","delta":"hi"}`, `{"type":"text-end","id":"t"}`)
+		vercelUsage = stream(`{"type":"finish","messageMetadata":{"usage":{"inputTokens":4,"outputTokens":5}}}`)
+	)
 	for name, tt := range map[string]struct {
 		parts    []string
 		wait     time.Duration
@@ -71,6 +88,20 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 		"Responses":              {[]string{delta + textDone, itemDone, completed, end}, 3 * tick, true, ""},
 		"Anthropic":              {[]string{block("text"), message, end}, 2 * tick, true, ""},
 		"Interactions":           {[]string{step("model_output"), ended, end}, 2 * tick, true, ""},
+		"Vercel":                 {[]string{vercelText, vercelUsage, end}, 2 * tick, true, ""},
+		"Responses tool call":    {[]string{item("function_call"), completed, end}, 2 * tick, true, ""},
+		"Responses shell call":   {[]string{item("shell_call"), completed, end}, 2 * tick, true, ""},
+		"Responses custom tool":  {[]string{customCall, completed, end}, 2 * tick, true, ""},
+		"Anthropic tool call":    {[]string{block("tool_use"), message, end}, 2 * tick, true, ""},
+		"Interactions tool call": {[]string{step("function_call"), ended, end}, 2 * tick, true, ""},
+		"Chat tool call":         {[]string{chatCall("{}"), stop, used9, end}, 3 * tick, true, ""},
+		"long Chat tool call":    {[]string{chatCall("{" + strings.Repeat("a", 200) + "}"), stop, used9, end}, 3 * tick, true, ""},
+		"Gemini tool call":       {[]string{geminiCall, geminiUsage, end}, 2 * tick, true, ""},
+		"Ollama tool call":       {[]string{ollamaCall, ollamaUsage, end}, 2 * tick, true, ""},
+		"Vercel tool call":       {[]string{vercelCall, vercelUsage, end}, 2 * tick, true, ""},
+		"inside a tool call":     {[]string{chatCall("{"), stop, used9}, 0, false, ""},
+		"after a reasoning item": {[]string{item("reasoning"), completed}, 0, false, ""},
+		"after a web search":     {[]string{item("web_search_call"), completed}, 0, false, ""},
 		"inside the text":        {[]string{delta, textDone, completed}, 0, false, ""},
 		"after a thinking block": {[]string{block("thinking"), message}, 0, false, ""},
 		"after a thought step":   {[]string{step("thought"), ended}, 0, false, ""},
@@ -82,6 +113,9 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					transport := quota.Transport(roundTripper(func(*http.Request) (*http.Response, error) {
 						header := http.Header{"Content-Type": {"text/event-stream"}}
+						if tt.parts[0] == ollamaCall {
+							header.Set("Content-Type", "application/x-ndjson")
+						}
 						return &http.Response{StatusCode: http.StatusOK, Header: header, Body: &pacedBody{parts: tt.parts, closed: make(chan struct{})}}, nil
 					}))
 					var response *http.Response

@@ -231,6 +231,48 @@ func TestCallThatStartsWithAnErrorIsFree(t *testing.T) {
 	assert.Equal(t, 6+15, exchange{response: hi + stream(failure)}.viaTransport(t).micros, "error after a token")
 }
 
+func TestCallThatFailsAfterItsStartEventIsFree(t *testing.T) {
+	const (
+		prompt      = 6
+		created     = `{"type":"response.created","response":{"error":null,"usage":null}}`
+		rateLimit   = `{"type":"error","code":"rate_limit_exceeded"}`
+		failed      = `{"type":"response.failed","response":{"status":"failed","output":[],"usage":null}}`
+		interaction = `{"event_type":"interaction.created","interaction":{"id":"i"}}`
+		overloaded  = `{"type":"error","event_type":"error","error":{"message":"overloaded"}}`
+	)
+	completed := func(status string) string {
+		return `{"event_type":"interaction.completed","interaction":{"status":"` + status + `"}}`
+	}
+	message := func(tokens string) string {
+		return `{"type":"message_start","message":{"usage":{"input_tokens":` + tokens + `}}}`
+	}
+	for name, tt := range map[string]struct {
+		exchange
+		micros int
+	}{
+		"Responses":              {exchange{response: stream(created, rateLimit, failed)}, 0},
+		"closed after the error": {exchange{response: stream(created, rateLimit), stopped: true}, 0},
+		"only response.failed":   {exchange{response: stream(created, failed)}, 0},
+		"Anthropic":              {exchange{response: stream(message("0"), overloaded)}, 0},
+		"Interactions":           {exchange{response: stream(interaction, overloaded)}, 0},
+		"failed interaction":     {exchange{response: stream(interaction, completed("failed"))}, 0},
+		"Chat":                   {exchange{response: stream(`{"choices":[{"delta":{"role":"assistant","content":""}}]}`, overloaded)}, 0},
+		"Vercel":                 {exchange{response: stream(`{"type":"start"}`, `{"type":"error","errorText":"overloaded"}`)}, 0},
+		"Ollama":                 {exchange{contentType: "application/x-ndjson", response: `{"model":"m","response":"","done":false}{"error":"overloaded"}`}, 0},
+		"stopped":                {exchange{response: stream(created), stopped: true}, prompt},
+		"broken":                 {exchange{response: stream(created)}, prompt},
+		"cancelled interaction":  {exchange{response: stream(interaction, completed("cancelled"))}, prompt},
+		"aborted Vercel stream":  {exchange{response: stream(`{"type":"start-step"}`, `{"type":"abort"}`)}, prompt},
+		"reported input":         {exchange{response: stream(message("4"), overloaded)}, 12},
+		"after audio":            {exchange{response: stream(created, `{"type":"response.audio.delta","delta":"AAAA"}`, failed)}, prompt},
+		"after a partial image":  {exchange{response: stream(created, `{"type":"response.image_generation_call.partial_image"}`, failed)}, prompt},
+		"after hidden reasoning": {exchange{response: stream(created, `{"type":"response.output_item.done","item":{"type":"reasoning"}}`, failed)}, prompt},
+		"after an image step":    {exchange{response: stream(interaction, `{"event_type":"step.delta","delta":{"type":"image","data":"AAAA"}}`, overloaded)}, prompt},
+	} {
+		assert.Equal(t, tt.micros, tt.viaTransport(t).micros, name)
+	}
+}
+
 func TestCacheThatExceedsTheInput(t *testing.T) {
 	r := exchange{response: stream(`{"type":"text-delta","id":"t","delta":"hi"}`,
 		`{"type":"finish","messageMetadata":{"usage":{"inputTokens":4,"cachedInputTokens":90000,"outputTokens":10,"totalTokens":14}}}`)}.viaProxy(t)

@@ -31,7 +31,7 @@ import (
 // reserves its estimate from the token and cost limits of all Budgets in that context. It is
 // settled when its response ends, is closed or is cancelled, even after the handler has returned.
 // A stopped call costs an estimate of its prompt and the output so far; see [Call.Estimated]. A call
-// that the provider rejects is free.
+// is free if the provider responds with an error, and with neither output nor usage.
 //
 // If a call does not fit, or its model has no price, the call is not sent. The SDK receives an
 // error response with X-Should-Retry: false. If the handler then fails, the guard replaces the
