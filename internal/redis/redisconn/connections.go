@@ -111,10 +111,10 @@ func (c *trackedConn) untrack() {
 // out, the pools discard every connection that has received nothing in the meantime.
 // They do that before the connection's next use, so no running command is affected.
 
-var (
-	errSuspect = errors.New("redisconn: another idle connection has gone silent")
-	epoch      = time.Now()
-)
+var errSuspect = errors.New("redisconn: another idle connection has gone silent")
+
+// epoch lies a century in the past, so that readings are also positive on the clock of testing/synctest.
+var epoch = time.Now().Add(-100 * 365 * 24 * time.Hour)
 
 // now reads the monotonic clock.
 func now() int64 { return int64(time.Since(epoch)) }

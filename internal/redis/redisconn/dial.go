@@ -55,6 +55,9 @@ func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections)
 		if lifetime.Err() != nil {
 			return failedConn{redis.ErrClosed}, nil
 		}
+		if ctx.Err() != nil {
+			return failedConn{context.Cause(ctx)}, nil
+		}
 		dial, limits := appDialer, withRoomForLag(o)
 		if dial == nil {
 			dial = redis.NewDialer(limits)

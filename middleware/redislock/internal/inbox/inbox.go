@@ -295,14 +295,15 @@ func (in *Inbox) receive() error {
 	sub := in.client.Subscribe(ctx)
 	closeSub := func() { _ = sub.Close() }
 	defer closeSub()
-	defer context.AfterFunc(in.ctx, closeSub)() // unblocks the read
 	if err := sub.Subscribe(ctx, in.Channel); err != nil {
 		return err
 	}
+	defer context.AfterFunc(in.ctx, closeSub)() // unblocks the read
 	watching, stop := context.WithCancel(in.ctx)
 	defer stop()
+	reading := withoutRedial()
 	for timeout := in.hub.Timeouts.Step; ; timeout = 0 { // later reads are ended by watch
-		message, err := sub.ReceiveTimeout(in.ctx, timeout)
+		message, err := sub.ReceiveTimeout(reading, timeout)
 		if err != nil {
 			return err
 		}
@@ -320,6 +321,15 @@ func (in *Inbox) receive() error {
 	}
 }
 
+// withoutRedial returns a cancelled context, which go-redis ignores when it reads or writes. If
+// that fails, a PubSub would otherwise dial a connection that the inbox discards, and its Close
+// would wait for that dial.
+func withoutRedial() context.Context {
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	return ctx
+}
+
 // CheckConnection makes the inbox test its connection now. It does not block.
 func (in *Inbox) CheckConnection() { base.TrySend(in.pingNow, struct{}{}) }
 
@@ -327,7 +337,7 @@ func (in *Inbox) CheckConnection() { base.TrySend(in.pingNow, struct{}{}) }
 func (in *Inbox) watch(ctx context.Context, sub *redis.PubSub) {
 	for base.SleepOrWake(ctx, pingInterval, in.pingNow) {
 		before := in.received.Load()
-		if sub.Ping(ctx) != nil || !async.Poll(ctx, in.hub.Timeouts.Step, func() bool { return in.received.Load() != before }) {
+		if sub.Ping(withoutRedial()) != nil || !async.Poll(ctx, in.hub.Timeouts.Step, func() bool { return in.received.Load() != before }) {
 			_ = sub.Close()
 			return
 		}

@@ -33,7 +33,8 @@ const (
 // A timestamp is an atomic reading of the monotonic clock. Zero means never.
 type timestamp struct{ atomic.Int64 }
 
-var epoch = time.Now()
+// epoch lies a century in the past, so that readings are also positive on the clock of testing/synctest.
+var epoch = time.Now().Add(-100 * 365 * 24 * time.Hour)
 
 func (t *timestamp) touch()          { t.Store(int64(time.Since(epoch))) }
 func (t *timestamp) time() time.Time { return epoch.Add(time.Duration(t.Load())) }
