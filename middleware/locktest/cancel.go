@@ -207,14 +207,17 @@ func requireSoonFree(t *testing.T, f Fixture) {
 	}
 }
 
-// spin waits for d, which can be as short as a microsecond. It sleeps if d is
-// long, because a spinning goroutine delays the network I/O of the whole process.
+// spin waits for d, which can be as short as a microsecond. It sleeps if d is long, because a
+// spinning goroutine delays the network I/O of the whole process. It also sleeps if the clock
+// stands still, as a fake clock does while a goroutine runs.
 func spin(d time.Duration) {
-	if d >= time.Millisecond {
+	start := time.Now()
+	runtime.Gosched()
+	if d >= time.Millisecond || time.Since(start) == 0 {
 		time.Sleep(d)
 		return
 	}
-	for start := time.Now(); time.Since(start) < d; {
+	for time.Since(start) < d {
 		runtime.Gosched()
 	}
 }

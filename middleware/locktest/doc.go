@@ -28,6 +28,6 @@
 // caller with Work is waiting, the suite repeats an Acquire with the same Work until the result
 // is a SameError.
 //
-// Time limits include a margin for a busy machine. To check that something does not happen, a
-// case watches for one or several TTLs.
+// Time limits include a margin, and grow by the time in which the test process could not run. To
+// check that something does not happen, a case watches for one or several TTLs.
 package locktest

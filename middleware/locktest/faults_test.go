@@ -5,27 +5,37 @@ import (
 	"os"
 	"os/exec"
 	"strings"
-	"sync"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"go.uber.org/goleak"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/middleware/locktest"
 )
 
-func TestMain(m *testing.M) {
-	if faultOfThisProcess() != "" {
-		os.Exit(m.Run())
-	}
-	goleak.VerifyTestMain(m)
+const (
+	faultVariable = "LOCKTEST_FAULT"
+	caseFailed    = 3 // the exit code of a child process whose case has failed; a panic gives 2
+)
+
+// TestSuite checks that a toy without a fault passes. runSuite runs TestSuite in a child process
+// with a faulty toy.
+func TestSuite(t *testing.T) {
+	fault := os.Getenv(faultVariable)
+	guardtest.ConformanceInBubbles(t, synctest.Test, func(t *testing.T) locktest.Fixture {
+		t.Cleanup(func() {
+			if fault != "" && t.Failed() {
+				os.Exit(caseFailed) // The bubble would wait for the goroutines of the aborted case.
+			}
+			time.Sleep(time.Second) // The toy's background releases must end.
+		})
+		return newToys(t.Context(), fault)
+	})
 }
-
-const faultVariable = "LOCKTEST_FAULT"
-
-func faultOfThisProcess() string { return os.Getenv(faultVariable) }
 
 // faults pairs each fault with a case of the suite that must detect it.
 var faults = []struct{ fault, detectedBy string }{
@@ -134,27 +144,15 @@ var faults = []struct{ fault, detectedBy string }{
 // Every case of the suite must fail for at least one faulty Locker.
 func TestSuiteDetectsEachFault(t *testing.T) {
 	t.Parallel()
-	results := make([]result, len(faults))
-	var wg sync.WaitGroup
-	running := make(chan struct{}, 12) // they mostly wait
-	for i, f := range faults {
-		wg.Go(func() {
-			running <- struct{}{}
-			defer func() { <-running }()
-			results[i] = runSuite(t.Context(), f.fault, f.detectedBy)
-		})
-	}
-	wg.Wait()
-
 	covered := make(map[string]bool)
-	for i, f := range faults {
+	for _, f := range faults {
 		covered[f.detectedBy] = true
 		t.Run(f.fault+" – "+f.detectedBy, func(t *testing.T) {
-			out, err := results[i].out, results[i].err
-			_, failed := base.As[*exec.ExitError](err)
-			require.True(t, failed, "the case did not fail: %v\n%s", err, out)
-			assert.Contains(t, out, "--- FAIL: TestSuite/"+subtest(f.detectedBy))
-			assert.NotContains(t, out, "panic:")
+			t.Parallel()
+			r := runSuite(t.Context(), f.fault, f.detectedBy)
+			exit, failed := base.As[*exec.ExitError](r.err)
+			require.True(t, failed, "the case did not fail: %v\n%s", r.err, r.out)
+			assert.Equal(t, caseFailed, exit.ExitCode(), r.out)
 		})
 	}
 	for _, name := range locktest.CaseNames() {

@@ -3,6 +3,7 @@ package locktest
 import (
 	"context"
 	"errors"
+	"runtime"
 	"testing"
 	"time"
 
@@ -17,6 +18,7 @@ const (
 	longTTL      = 30 * time.Second       // longer than any case, so that an expiry cannot hide a leaked lock
 	margin       = time.Second            // the tolerance of a time limit
 	eventTimeout = 10 * time.Second       // the wait for an event that must happen
+	awaitStep    = 5 * time.Millisecond   // shorter than the steps of package lag, so that await notices at least as much lag
 )
 
 // hold acquires a key that is free or will soon be free.
@@ -127,14 +129,19 @@ func requireQueued(t *testing.T, l lock.Locker, key string, n int) {
 	requireDenied(t, lease, err, lock.ErrBusy)
 }
 
-// await receives a value from c, or fails the test after limit.
+// await receives a value from c, or fails the test after limit. It counts short steps, so the limit
+// grows while the process is paused or short of processors, as a Locker's wait for its store does.
 func await[T any](t *testing.T, c <-chan T, limit time.Duration, what string) (v T) {
 	t.Helper()
-	select {
-	case v = <-c:
-	case <-time.After(limit):
-		require.Fail(t, "timeout", "waited %[2]v for %[1]s", what, limit)
+	for range limit / awaitStep {
+		select {
+		case v = <-c:
+			return v
+		case <-time.After(awaitStep):
+			runtime.Gosched() // wait behind the other goroutines, as the Locker does
+		}
 	}
+	require.Fail(t, "timeout", "waited %[2]v for %[1]s", what, limit)
 	return v
 }
 

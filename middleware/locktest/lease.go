@@ -55,8 +55,8 @@ func parentEnds(t *testing.T, f Fixture) {
 	require.NoError(t, err)
 	cancel(errCancelled)
 	requireEnds(t, lease, errCancelled, margin)
-	for ended := time.Now(); time.Since(ended) < margin; { // The holder may still be running.
-		requireBusy(t, f.Locker, "key")
+	for ended := time.Now(); time.Since(ended) < margin; time.Sleep(10 * time.Millisecond) {
+		requireBusy(t, f.Locker, "key") // The holder may still be running.
 	}
 	release(t, lease)
 	require.ErrorIs(t, context.Cause(lease.Context()), errCancelled)

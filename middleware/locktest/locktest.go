@@ -48,11 +48,23 @@ func Run(t *testing.T, open func(t *testing.T) Fixture) {
 	case (f.Break == nil) != (f.Heal == nil):
 		t.Fatal("locktest: a Fixture must have both Break and Heal, or neither")
 	}
+	runCase := func(t *testing.T, run func(*testing.T)) { run(t) }
+	if runner, ok := f.Locker.(caseRunner); ok {
+		runCase = runner.RunConformanceCase
+	}
 	for _, c := range cases {
 		if c.applies == nil || c.applies(f) {
-			t.Run(c.name, func(t *testing.T) { c.run(t, open(t)) })
+			t.Run(c.name, func(t *testing.T) {
+				runCase(t, func(t *testing.T) { c.run(t, open(t)) })
+			})
 		}
 	}
+}
+
+// If the Locker of the first Fixture is a caseRunner, it runs each case. The tests of this module
+// give each case a testing/synctest bubble in this way, because a bubble cannot have subtests.
+type caseRunner interface {
+	RunConformanceCase(t *testing.T, run func(*testing.T))
 }
 
 // lockers returns Locker, and Peer if there is one.

@@ -12,7 +12,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// outageTimeout is the limit of one second for a call during an outage, plus a margin.
+// outageTimeout is the limit of one second for a call during an outage, plus a margin. On a busy
+// machine such a call can take three seconds longer, so only [await] may apply this limit.
 const outageTimeout = 1500 * time.Millisecond
 
 // awaitRecovery acquires and releases key as soon as the backend is available again. A call from the
@@ -40,6 +41,22 @@ func callInOutage(t *testing.T, what string, call func() error) error {
 	return await(t, errs, outageTimeout, what)
 }
 
+// requireAllUnavailable checks that all calls return ErrUnavailable within one common limit.
+func requireAllUnavailable(t *testing.T, calls []<-chan result, limit time.Duration, what string) {
+	t.Helper()
+	all := make(chan []result, 1)
+	go func() {
+		var results []result
+		for _, call := range calls {
+			results = append(results, <-call)
+		}
+		all <- results
+	}()
+	for _, res := range await(t, all, limit, what) {
+		requireDenied(t, res.lease, res.err, lock.ErrUnavailable)
+	}
+}
+
 func outageIsUnavailable(t *testing.T, f Fixture) {
 	release(t, hold(t, f.Locker, "key", longTTL))
 	t.Cleanup(f.Heal)
@@ -52,11 +69,7 @@ func outageIsUnavailable(t *testing.T, f Fixture) {
 				acquireAsync(t.Context(), f.Locker, "key", lock.Options{TTL: longTTL, Wait: wait, Work: fmt.Sprint(i, wait), Interrupt: true}))
 		}
 	}
-	start := time.Now()
-	for _, w := range waiters {
-		res := await(t, w, outageTimeout-time.Since(start), "the result of Acquire during an outage")
-		requireDenied(t, res.lease, res.err, lock.ErrUnavailable)
-	}
+	requireAllUnavailable(t, waiters, outageTimeout, "the results of Acquire during an outage")
 	err := callInOutage(t, "the result of Interrupt", func() error {
 		_, err := f.Locker.Interrupt(t.Context(), "key")
 		return err
@@ -94,11 +107,7 @@ func outageEndsWaits(t *testing.T, f Fixture) {
 	}
 	awaitQueued(t, f.Locker, "key", len(waiters)-1) // The first caller contends with Peer, and does not count.
 	f.Break()
-	start := time.Now()
-	for _, w := range waiters {
-		res := await(t, w, 2*outageTimeout-time.Since(start), "the end of a wait after the start of an outage")
-		requireDenied(t, res.lease, res.err, lock.ErrUnavailable)
-	}
+	requireAllUnavailable(t, waiters, 2*outageTimeout, "the end of all waits after the start of an outage")
 	f.Heal()
 	_ = lease.Release(t.Context()) // The outage may have ended the lease.
 	awaitRecovery(t, f.Locker, "key")

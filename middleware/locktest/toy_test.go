@@ -10,10 +10,8 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"testing"
 	"time"
 
-	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/locktest"
 )
@@ -21,8 +19,9 @@ import (
 // A toy is a simple Locker whose backend is a map. It follows the contract of package lock,
 // except for one optional, named fault.
 type toy struct {
-	fault   string
-	backend *backend
+	lifetime context.Context
+	fault    string
+	backend  *backend
 
 	mu     sync.Mutex
 	queues map[string][]*caller // the first caller of a queue holds or polls the key
@@ -33,7 +32,7 @@ type toy struct {
 
 type caller struct{ ready chan error }
 
-func newToys(fault string) locktest.Fixture {
+func newToys(lifetime context.Context, fault string) locktest.Fixture {
 	b := &backend{
 		fault:   fault,
 		records: make(map[string]*record),
@@ -42,10 +41,10 @@ func newToys(fault string) locktest.Fixture {
 		marked:  make(map[string]bool),
 		ended:   make(map[string]*toyLease),
 	}
-	l := &toy{fault: fault, backend: b, queues: make(map[string][]*caller)}
-	p := &toy{fault: fault, backend: b, queues: make(map[string][]*caller)}
+	l := &toy{lifetime: lifetime, fault: fault, backend: b, queues: make(map[string][]*caller)}
+	p := &toy{lifetime: lifetime, fault: fault, backend: b, queues: make(map[string][]*caller)}
 	if fault == "processes do not share the backend" {
-		p.backend = newToys("").Locker.(*toy).backend
+		p.backend = newToys(lifetime, "").Locker.(*toy).backend
 	}
 	return locktest.Fixture{
 		Locker: l, Peer: p,
@@ -80,10 +79,10 @@ func (l *toy) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lea
 		return nil, context.Cause(ctx)
 	}
 	if l.has(poolGrows) && l.count.Add(1) <= 100 {
-		go func() { select {} }() // serves a new connection until the process exits
+		go func() { <-l.lifetime.Done() }() // serves a new connection
 	}
 	o = o.WithDefaults()
-	s := &toyLease{toy: l, name: key, ttl: max(o.TTL, time.Millisecond), stop: make(chan struct{}), stopped: make(chan struct{})}
+	s := &toyLease{toy: l, name: key, ttl: max(o.TTL, time.Millisecond), stop: make(chan struct{}), stopped: make(chan struct{}), done: make(chan struct{})}
 	switch l.fault {
 	case "one lock for all keys":
 		key = "key"
@@ -262,11 +261,11 @@ func (l *toy) Interrupt(_ context.Context, key string) (bool, error) {
 		}
 	case "an interrupt ends the waits":
 		l.mu.Lock()
-		defer l.mu.Unlock()
 		for _, w := range l.queues[key][1:] {
 			w.ready <- lock.ErrInterrupted
 		}
 		l.queues[key] = l.queues[key][:1]
+		l.mu.Unlock()
 	}
 	held, err := l.backend.interrupt(key)
 	return held || err == nil && l.has("an interrupt of a free key returns true"), err
@@ -281,17 +280,6 @@ func (l *toy) first(key string) *caller {
 	return nil
 }
 
-// TestSuite checks that a toy without a fault passes. runSuite runs TestSuite in a child process
-// with a faulty toy.
-func TestSuite(t *testing.T) {
-	t.Parallel()
-	run := guardtest.Conformance
-	if faultOfThisProcess() != "" {
-		run = locktest.Run // runSuite has started this process for one case
-	}
-	run(t, func(*testing.T) locktest.Fixture { return newToys(faultOfThisProcess()) })
-}
-
 type toyLease struct {
 	toy    *toy
 	caller *caller
@@ -304,8 +292,9 @@ type toyLease struct {
 	cancel context.CancelCauseFunc
 
 	stop, stopped chan struct{} // signals to and from the renewal
-	once          sync.Once
-	lost          error // written by the renewal
+	releasing     atomic.Bool
+	done          chan struct{} // closed by the first Release; a sync.Once would stop the fake clock
+	lost          error         // written by the renewal
 	released      error
 }
 
@@ -380,8 +369,12 @@ func (s *toyLease) Release(ctx context.Context) error {
 	if s.toy.has("each release wakes a waiter") {
 		s.toy.leave(s.key, s.caller)
 	}
-	again := true
-	s.once.Do(func() { again = false; s.release() })
+	again := s.releasing.Swap(true)
+	if !again {
+		s.release()
+		close(s.done)
+	}
+	<-s.done
 	if again && s.toy.has("a second release frees the next holder's key") {
 		s.toy.backend.lose(s.key)
 		s.toy.leave(s.key, s.toy.first(s.key))

@@ -29,7 +29,7 @@ func holdWithWork(t *testing.T, l lock.Locker, key, work string) lock.Lease {
 func enqueueWithWork(ctx context.Context, t *testing.T, l lock.Locker, key string, o lock.Options) (results <-chan result, run string) {
 	t.Helper()
 	results = acquireAsync(ctx, l, key, o)
-	for deadline := time.Now().Add(eventTimeout); time.Now().Before(deadline); {
+	for deadline := time.Now().Add(eventTimeout); time.Now().Before(deadline); time.Sleep(time.Millisecond) {
 		lease, err := l.Acquire(t.Context(), key, lock.Options{TTL: shortTTL, Work: o.Work, Except: o.Except})
 		if same, ok := base.As[*lock.SameError](err); ok {
 			return results, same.Run

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/locktest"
 )
 
@@ -24,6 +25,31 @@ func Conformance(t *testing.T, open func(*testing.T) locktest.Fixture) {
 		return open(sub)
 	})
 }
+
+// ConformanceInBubbles is [locktest.Run] on a fake clock. It runs each call of open, together with
+// its case, through inBubble, which is [testing/synctest.Test] or a function that calls it. The test
+// must not be parallel, because one case counts the goroutines of the process.
+//
+// The backend must reply without a delay if concurrent calls of Release wait for a mutex, because
+// such a wait stops the clock.
+func ConformanceInBubbles(t *testing.T, inBubble func(*testing.T, func(*testing.T)), open func(*testing.T) locktest.Fixture) {
+	locktest.Run(t, func(sub *testing.T) (f locktest.Fixture) {
+		if sub != t {
+			return open(sub)
+		}
+		inBubble(t, func(t *testing.T) { f = open(t) })
+		f.Locker = caseRunner{f.Locker, inBubble}
+		return f
+	})
+}
+
+// A caseRunner has the optional method that locktest.Run looks for in its first Fixture.
+type caseRunner struct {
+	lock.Locker
+	inBubble func(*testing.T, func(*testing.T))
+}
+
+func (r caseRunner) RunConformanceCase(t *testing.T, run func(*testing.T)) { r.inBubble(t, run) }
 
 // BreaksBackend reports whether t is a case of locktest that calls Break.
 func BreaksBackend(t *testing.T) bool { return strings.Contains(path.Base(t.Name()), "outage") }
