@@ -1,6 +1,6 @@
 package modelapi
 
-import "github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+import "github.com/reqlock/reqlock/internal/base/jsonscan"
 
 // MediaTokens is the estimate for one image, audio clip or file of any size. It is what gpt-4o
 // charges for an image of 1024 × 1024 pixels in high detail.

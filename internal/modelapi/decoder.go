@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"cmp"
 
-	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+	"github.com/reqlock/reqlock/internal/base/jsonscan"
 )
 
 // An envelope holds the members of an event that several APIs share.

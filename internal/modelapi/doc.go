@@ -12,6 +12,6 @@
 // files selects JSON values by path while the bytes pass, so no body or event is buffered.
 // docs/reference/models.md describes the rules for users.
 //
-// The packages jsonscan, sse and rpcstatus below it are incremental parsers that depend on no model
+// The packages sse and rpcstatus below it are incremental parsers that depend on no model
 // API. This group may import only base and response.
 package modelapi

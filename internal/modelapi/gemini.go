@@ -3,7 +3,7 @@ package modelapi
 import (
 	"fmt"
 
-	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+	"github.com/reqlock/reqlock/internal/base/jsonscan"
 )
 
 // Gemini is Google's generateContent, streamGenerateContent and embedContent.

@@ -6,7 +6,7 @@ import (
 	"io"
 	"strings"
 
-	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+	"github.com/reqlock/reqlock/internal/base/jsonscan"
 )
 
 // WithUsage returns the request's JSON with stream_options.include_usage set to true and no

@@ -7,7 +7,7 @@ import (
 	"path"
 	"strings"
 
-	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+	"github.com/reqlock/reqlock/internal/base/jsonscan"
 )
 
 // Interactions is Google's Interactions API.

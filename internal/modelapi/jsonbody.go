@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"errors"
 
-	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+	"github.com/reqlock/reqlock/internal/base/jsonscan"
 )
 
 // A jsonBody reads JSON objects, or the array of chunks that Gemini streams without alt=sse.

@@ -1,6 +1,6 @@
 package modelapi
 
-import "github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+import "github.com/reqlock/reqlock/internal/base/jsonscan"
 
 // Ollama is Ollama's /api/chat, /api/generate and /api/embed.
 var Ollama = &API{

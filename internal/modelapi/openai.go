@@ -5,7 +5,7 @@ import (
 	"net/http"
 	"strings"
 
-	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+	"github.com/reqlock/reqlock/internal/base/jsonscan"
 )
 
 // Chat is OpenAI's Chat Completions, Completions and Embeddings.

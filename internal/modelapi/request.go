@@ -6,7 +6,7 @@ import (
 	"math"
 	"net/http"
 
-	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+	"github.com/reqlock/reqlock/internal/base/jsonscan"
 )
 
 // A Request describes the tokens that a model request can use.

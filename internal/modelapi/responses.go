@@ -6,7 +6,7 @@ import (
 	"path"
 	"strings"
 
-	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+	"github.com/reqlock/reqlock/internal/base/jsonscan"
 )
 
 // Responses is OpenAI's Responses API.

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"unicode"
 
-	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+	"github.com/reqlock/reqlock/internal/base/jsonscan"
 )
 
 // This file finds out which model a request calls, if it calls one.

@@ -3,7 +3,7 @@ package modelapi
 import (
 	"bytes"
 
-	"github.com/reqlock/reqlock/internal/modelapi/jsonscan"
+	"github.com/reqlock/reqlock/internal/base/jsonscan"
 	"github.com/reqlock/reqlock/internal/modelapi/sse"
 )
 
