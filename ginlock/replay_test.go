@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -95,6 +96,22 @@ func TestRetryIsRejectedIfOuterMiddlewareWroteTheResponse(t *testing.T) {
 		require.Equal(t, status, got.StatusCode)
 	}
 	require.Equal(t, 1, runs)
+}
+
+func TestMarkUnknownWinsOverAbortWithError(t *testing.T) {
+	var seen guardtest.Events
+	router := gin.New()
+	guard := ginlock.New(memlock.New(), user, middleware.WithReplay(replay.New(nil, time.Minute)), middleware.WithObserver(seen.Observe))
+	router.POST("/", guard, func(c *gin.Context) {
+		replay.MarkUnknown(c)
+		_ = c.AbortWithError(http.StatusBadGateway, errors.New("the provider has not replied"))
+	})
+	srv, keyed := sitetest.Serve(t, router, false), sitetest.Set("Idempotency-Key", "k")
+	require.Equal(t, http.StatusBadGateway, send(t, srv, "POST", keyed).StatusCode)
+	require.Contains(t, send(t, srv, "POST", keyed).Text, middleware.OutcomeUnknown)
+
+	send(t, srv, "POST")
+	require.Equal(t, "replay/unknown_not_recorded", seen.Problems())
 }
 
 func TestCachedBodyIsCompared(t *testing.T) {

@@ -74,13 +74,13 @@ type Recorder interface {
 
 // handlerContext returns req.ctx with req.inner, the operation ID and the values that the Recorder adds.
 func (req *request) handlerContext() context.Context {
+	if e := req.entry; e.keyed() { // Claim.End also needs the operation.
+		req.ctx = &operation.Context{Context: req.ctx, ID: records.ID{Key: e.Key, Name: e.Name}, Claimed: req.claim != nil}
+	}
 	ctx := req.ctx
 	if req.claim != nil || denialNoteFrom(ctx) != nil {
 		req.inner = new(denialNote)
 		ctx = context.WithValue(ctx, denialNoteKey{}, req.inner)
-	}
-	if e := req.entry; e.keyed() {
-		ctx = operation.NewContext(ctx, records.ID{Key: e.Key, Name: e.Name})
 	}
 	rec, ok := req.guard.recorder.(optional.ContextRecorder[Claim])
 	if !ok || req.recordedByOuter() {

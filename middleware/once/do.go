@@ -28,7 +28,7 @@ var (
 //
 // f runs on the caller's goroutine. Its context is cancelled when ctx is cancelled or the lease is
 // lost. If f returns an error, Do returns that error, and the next call runs f again. If f panics,
-// or fails after the lease was lost, the outcome is unknown; see [WithRepeatable].
+// calls [MarkUnknown] or fails after the lease was lost, the outcome is unknown; see [WithRepeatable].
 //
 // Other errors match [ErrInProgress], [ErrOutcomeUnknown], [lock.ErrUnavailable], [lock.ErrBusy] if
 // the store is overloaded, or the cause of ctx. If a result cannot be encoded or decoded, each call
@@ -89,6 +89,7 @@ type attempt struct {
 
 	checkType func(data string) error // returns an error if Do could not decode data
 	saved     atomic.Pointer[string]  // data of the latest call of Save, or nil
+	unknown   atomic.Bool             // whether the function has called MarkUnknown
 }
 
 func (r *Runner) begin(ctx context.Context, id records.ID) (*attempt, error) {
@@ -140,6 +141,8 @@ func run[T any](a *attempt, f func(context.Context) (T, error)) (v T, err error)
 	}()
 	v, err = f(context.WithValue(ctx, attemptKey{}, a))
 	switch {
+	case !a.Repeatable && a.unknown.Load():
+		a.write(storeCtx, tagUnknown) // The store keeps a committed result.
 	case err == nil:
 		err = r.wrap(a.finish(storeCtx, v))
 	case !a.Repeatable && errors.Is(context.Cause(ctx), lock.ErrLost):
@@ -201,6 +204,22 @@ func OperationID(ctx context.Context) (id string, ok bool) {
 		return "", false
 	}
 	return a.ID.Name, true
+}
+
+// MarkUnknown declares that the function cannot tell whether its work has taken effect, for example
+// after a call to a provider has timed out. [Do] still returns the function's result or error, but
+// does not store it. Later calls return [ErrOutcomeUnknown] until a repair, as after a crash; see
+// [Runner.State]. Only a committed [Save] takes precedence.
+//
+// The call has no effect with [WithTransactions] or [WithRepeatable]. ctx must descend from the
+// function's context. Any goroutine can call MarkUnknown until the function returns.
+func MarkUnknown(ctx context.Context) {
+	a, ok := ctx.Value(attemptKey{}).(*attempt)
+	if !ok {
+		operation.ReportUnmarked(ctx, degrade.Once, "pass the context that Do gives its function, or call replay.MarkUnknown in a handler")
+		return
+	}
+	a.unknown.Store(true)
 }
 
 // Save stores v inside the function's transaction, so that the result and the function's changes

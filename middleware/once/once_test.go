@@ -165,6 +165,15 @@ func TestUnknownOutcomeRunsAgainOnlyIfRepeatable(t *testing.T) {
 			call.Wait()
 			next()
 		},
+		"MarkUnknown": func(r *once.Runner, id string, next func()) {
+			errTimeout := errors.New("the provider has not replied")
+			_, _, err := once.Do(t.Context(), r, id, func(ctx context.Context) (string, error) {
+				once.MarkUnknown(ctx)
+				return "", errTimeout
+			})
+			require.Equal(t, errTimeout, err)
+			next()
+		},
 		"lost lease": func(r *once.Runner, id string, next func()) {
 			_, _, err := once.Do(t.Context(), r, id, func(ctx context.Context) (string, error) {
 				page, err := locks.Inspect(ctx, lock.Query{})
@@ -351,6 +360,21 @@ func TestSave(t *testing.T) {
 		seen = guardtest.Events{}
 	}
 
+	t.Run("wins over MarkUnknown only after a commit", func(t *testing.T) {
+		r := newRunner(t, openPostgres(t, db))
+		for id, end := range map[string]error{"marked commit": nil, "marked rollback": errRollBack} {
+			v, _, err := once.Do(t.Context(), r, id, func(ctx context.Context) (string, error) {
+				once.MarkUnknown(ctx)
+				require.ErrorIs(t, save(ctx, "saved", end), end)
+				return "returned", nil
+			})
+			require.NoError(t, err)
+			require.Equal(t, "returned", v)
+		}
+		requireResult(t, r, "marked commit", "saved")
+		_, err := do(t, r, "marked rollback")
+		require.ErrorIs(t, err, once.ErrOutcomeUnknown)
+	})
 	t.Run("fails after a takeover", func(t *testing.T) {
 		_, _, err := once.Do(t.Context(), r, "stale", func(ctx context.Context) (string, error) {
 			lease, _ := lock.From(ctx)

@@ -217,6 +217,20 @@ func TestOnlyTheCommitDecidesWhetherARetryRuns(t *testing.T) {
 		}
 		pod.requireCharges(t, 1)
 	})
+	t.Run("after MarkUnknown", func(t *testing.T) {
+		pod := pod
+		pod.recorder = replay.NewWithStore(pod.store, time.Hour)
+		for end, want := range map[string]string{"commit": "paid", "rollback": "outcome_unknown"} {
+			pod.serve(t, end, func(w http.ResponseWriter, r *http.Request) {
+				replay.MarkUnknown(r.Context())
+				tx := pod.charge(t, pgx.ReadCommitted)
+				require.NoError(t, saveReceipt(r, tx))
+				ends[end](t, tx)
+				answers["500"](w)
+			})
+			require.Contains(t, pod.pay(t, end).Body.String(), want)
+		}
+	})
 }
 
 func TestTransactionalRoute(t *testing.T) {

@@ -77,6 +77,8 @@ func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause erro
 		guard.Report(ctx, notSaved, nil)
 	}
 	switch {
+	case !c.Repeatable && operation.From(ctx).Unknown(): // The store keeps a committed record.
+		return c.tombstone(middleware.OutcomeUnknown)
 	// A success or the saved status is true only after a commit. Another rejection comes from a
 	// later round of the handler, and the store refuses it if an earlier round has committed.
 	case c.of.transactional && saved != nil && (answer.Status < 400 || answer.Status == *saved):

@@ -83,8 +83,9 @@ func (rec *Recorder) HandlerContext(ctx context.Context, r *http.Request, c midd
 	if !ok {
 		return ctx
 	}
-	op, _ := operation.From(ctx) // A webhook has an operation, but no Idempotency-Key.
-	s := &saver{recorder: rec, lease: lease, keyed: len(r.Header["Idempotency-Key"]) > 0 || op.Key == lease.Key()}
+	op := operation.From(ctx) // A webhook has an operation, but no Idempotency-Key.
+	keyed := len(r.Header["Idempotency-Key"]) > 0 || (op != nil && op.ID.Key == lease.Key())
+	s := &saver{recorder: rec, lease: lease, keyed: keyed}
 	s.claim, _ = c.(*claim)
 	return context.WithValue(ctx, saverKey{}, s)
 }
@@ -171,16 +172,4 @@ func (r Response) validate(maxBody int) error {
 		return fmt.Errorf("the body has %d bytes, but WithMaxResponse allows %d", len(r.Body), maxBody)
 	}
 	return nil
-}
-
-// OperationID returns an ID that all attempts of the guarded request share, in every process.
-// Pass it to a payment provider as that provider's idempotency key. If the handler makes several
-// calls, add a different suffix for each.
-//
-// The ID has 43 letters, digits, "-" and "_". It is a digest of the guard's key, the method, the
-// path and the Idempotency-Key, or of a webhook's source and event ID. ok is false if the request
-// has no Idempotency-Key, or if the guard has no Recorder. ctx can be gin's Context.
-func OperationID(ctx context.Context) (id string, ok bool) {
-	record, ok := operation.From(ctx)
-	return record.Name, ok
 }

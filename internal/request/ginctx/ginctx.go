@@ -23,10 +23,16 @@ func Value(ctx context.Context, key any) any {
 	if v := ctx.Value(key); v != nil || RequestKey == nil {
 		return v
 	}
+	return Request(ctx).Value(key)
+}
+
+// Request returns the context of gin's request if ctx is or descends from gin's Context, and
+// otherwise ctx.
+func Request(ctx context.Context) context.Context {
 	if r, _ := ctx.Value(RequestKey).(*http.Request); r != nil {
-		return r.Context().Value(key)
+		return r.Context()
 	}
-	return nil
+	return ctx
 }
 
 // Route returns gin's route if r comes from ginlock, and r.Pattern otherwise.

@@ -13,24 +13,10 @@ import (
 	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
-	"github.com/reqlock/reqlock/internal/request/ginctx"
 	"github.com/reqlock/reqlock/internal/stores/pending"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
 )
-
-type contextKey struct{}
-
-// NewContext returns a child of ctx in which [From] finds id.
-func NewContext(ctx context.Context, id records.ID) context.Context {
-	return context.WithValue(ctx, contextKey{}, id)
-}
-
-// From returns the record ID of the innermost operation in ctx.
-func From(ctx context.Context) (records.ID, bool) {
-	id, ok := ginctx.Value(ctx, contextKey{}).(records.ID)
-	return id, ok
-}
 
 // A Ledger is the record store of one feature, with the queue of its failed writes.
 type Ledger struct {

@@ -1,0 +1,57 @@
+package operation
+
+import (
+	"context"
+	"sync/atomic"
+
+	"github.com/reqlock/reqlock/internal/guard"
+	"github.com/reqlock/reqlock/internal/guard/degrade"
+	"github.com/reqlock/reqlock/internal/request/ginctx"
+	"github.com/reqlock/reqlock/middleware/records"
+)
+
+// A Context is the context of a guarded request that is an attempt of an operation.
+type Context struct {
+	context.Context
+	ID      records.ID
+	Claimed bool // false if the attempt runs without a record, for example on the fallback
+
+	unknown atomic.Bool
+}
+
+type contextKey struct{}
+
+// Value implements [context.Context].
+func (c *Context) Value(key any) any {
+	if _, ok := key.(contextKey); ok {
+		return c
+	}
+	return c.Context.Value(key)
+}
+
+// Unknown reports whether [MarkUnknown] has been called. c can be nil.
+func (c *Context) Unknown() bool { return c != nil && c.unknown.Load() }
+
+// From returns the innermost operation in ctx, or nil.
+func From(ctx context.Context) *Context {
+	c, _ := ginctx.Value(ctx, contextKey{}).(*Context)
+	return c
+}
+
+// MarkUnknown marks the operations of all guards in ctx, because a crash would also affect all of
+// them. It reports whether one of them has a claim.
+func MarkUnknown(ctx context.Context) (claimed bool) {
+	for c := From(ctx); c != nil; c = From(c.Context) {
+		c.unknown.Store(true)
+		claimed = claimed || c.Claimed
+	}
+	return claimed
+}
+
+// ReportUnmarked reports a call of MarkUnknown that has found no claim to the guard in ctx.
+func ReportUnmarked(ctx context.Context, feature degrade.Feature, remedy string) {
+	guard.Report(ginctx.Request(ctx), degrade.Problem{
+		Feature: feature, Cause: "unknown_not_recorded",
+		Message: "MarkUnknown has found no record, so a retry can repeat the work: " + remedy,
+	}, nil)
+}
