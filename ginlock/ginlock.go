@@ -7,6 +7,7 @@ import (
 
 	"github.com/gin-gonic/gin"
 
+	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/stores/optional"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -43,6 +44,7 @@ func Wrap(g *middleware.Guard) gin.HandlerFunc {
 		}()
 		if outer, ok := request.Context().Value(handlersKey{c}).(*handlers); ok && outer.c != nil {
 			outer.hasInner, next.shared = true, outer.shared
+			defer outer.adoptResponse(next)
 			if next.forwarded(outer) {
 				outer.shared.status, c.Writer = writer.Status(), outer.shared
 				defer outer.shared.endForward(c)
@@ -105,6 +107,7 @@ type handlers struct {
 	client     client
 	shared     *writer // writer of the innermost guard that reads the response, or nil
 	stoppable  stoppableWriter
+	late       lateResponse
 	hasInner   bool // whether the request has reached another guard
 	unanswered bool
 	failed     bool
@@ -118,22 +121,25 @@ type handlersKey struct{ c *gin.Context }
 var (
 	_ optional.Unanswerer = (*handlers)(nil)
 	_ optional.Failer     = (*handlers)(nil)
+
+	_ optional.LateResponder[*respwriter.LateSuccess] = (*handlers)(nil)
 )
 
 func (h *handlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.setRequest(r)
+	h.late.ctx = r.Context()
 	if w == http.ResponseWriter(&h.client) { // The Guard has not wrapped the writer.
 		own := h.client.ResponseWriter
 		h.c.Writer = own
 		if _, held := lock.From(r.Context()); held {
-			h.stoppable = stoppableWriter{own, r.Context()}
+			h.stoppable = stoppableWriter{own, r.Context(), &h.late}
 			h.c.Writer = &h.stoppable
 		}
 		h.c.Next()
 		return
 	}
 	before := len(h.c.Errors)
-	shared := &writer{ResponseWriter: w, client: &h.client, outer: h.shared, ctx: r.Context(), status: h.client.Status(), size: -1}
+	shared := &writer{ResponseWriter: w, client: &h.client, outer: h.shared, ctx: r.Context(), late: &h.late, status: h.client.Status(), size: -1}
 	h.c.Writer, h.shared = shared, shared
 	defer h.client.resume()
 	h.c.Next()
@@ -150,3 +156,14 @@ func (h *handlers) Unanswered() bool { return h.unanswered }
 
 // Failed reports whether the handlers added an error to the Context.
 func (h *handlers) Failed() bool { return h.failed }
+
+// LateSuccess returns the 2xx response that the handlers began after their context had ended, or nil.
+func (h *handlers) LateSuccess() *respwriter.LateSuccess { return h.late.LateSuccess }
+
+// adoptResponse uses the view of an inner guard whose handlers have run. That guard passes their
+// status on after they have returned, so an early status or gin's default would look late.
+func (h *handlers) adoptResponse(inner *handlers) {
+	if inner.late.ctx != nil {
+		h.late.LateSuccess = inner.late.LateSuccess
+	}
+}

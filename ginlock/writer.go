@@ -24,6 +24,7 @@ type writer struct {
 	client              *client
 	outer               *writer         // writer of an outer guard, or nil
 	ctx                 context.Context // the handlers' context
+	late                *lateResponse
 	status              int
 	noted               bool        // whether the handlers have set the status
 	size                int         // -1 until the header is written
@@ -49,10 +50,12 @@ func (w *writer) Header() http.Header {
 func (w *writer) WriteHeader(status int) {
 	if status > 0 && !w.Written() {
 		w.status, w.noted = status, true
+		w.late.begin(w, status)
 	}
 }
 
 func (w *writer) WriteHeaderNow() {
+	w.late.begin(w, w.status)
 	switch {
 	case w.Written():
 	case respwriter.Informational(w.status): // gin treats the status as final, but net/http does not.
@@ -94,20 +97,25 @@ func replace(h, with http.Header) {
 }
 
 func (w *writer) Write(p []byte) (int, error) {
+	w.late.begin(w, w.status)
 	w.begin()
 	n, err := w.ResponseWriter.Write(p)
+	w.late.Wrote(p, err)
 	w.size += n
 	return n, err
 }
 
 func (w *writer) WriteString(s string) (int, error) {
+	w.late.begin(w, w.status)
 	w.begin()
 	n, err := io.WriteString(w.ResponseWriter, s)
+	w.late.WroteString(s, err)
 	w.size += n
 	return n, err
 }
 
 func (w *writer) Flush() {
+	w.late.Flushed()
 	w.begin()
 	_ = http.NewResponseController(w.ResponseWriter).Flush() // gin's Flush cannot return an error
 }
@@ -154,11 +162,26 @@ func (w *writer) end(failed bool) (answered bool) {
 	return true
 }
 
+// A lateResponse follows the calls of the handlers for the guard. The guard's own writer cannot tell
+// when they have set their status, because gin passes a status on later, or supplies a default.
+type lateResponse struct {
+	*respwriter.LateSuccess
+	ctx context.Context // the handlers' context
+}
+
+// begin precedes each call with which the handlers set the status or send the header.
+func (l *lateResponse) begin(w gin.ResponseWriter, status int) {
+	if !w.Written() {
+		l.LateSuccess = respwriter.NewLateSuccess(l.ctx, status)
+	}
+}
+
 // A stoppableWriter is gin's own writer, except when the guard stops the handlers. Then
 // c.Stream ends, and a [respwriter.LateError] is discarded.
 type stoppableWriter struct {
 	gin.ResponseWriter
-	ctx context.Context // the handlers' context, which is cancelled at the latest on release
+	ctx  context.Context // the handlers' context, which is cancelled at the latest on release
+	late *lateResponse
 }
 
 func (w *stoppableWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
@@ -167,13 +190,22 @@ func (w *stoppableWriter) discards() bool {
 	return !w.Written() && respwriter.LateError(w.ctx, w.Status(), w.Header())
 }
 
+func (w *stoppableWriter) WriteHeader(status int) {
+	if status > 0 {
+		w.late.begin(w, status)
+	}
+	w.ResponseWriter.WriteHeader(status)
+}
+
 func (w *stoppableWriter) WriteHeaderNow() {
+	w.late.begin(w, w.Status())
 	if !w.discards() {
 		w.ResponseWriter.WriteHeaderNow()
 	}
 }
 
 func (w *stoppableWriter) Flush() {
+	w.late.Flushed()
 	if !w.discards() {
 		w.ResponseWriter.Flush()
 	}
@@ -183,14 +215,20 @@ func (w *stoppableWriter) Write(p []byte) (int, error) {
 	if w.discards() {
 		return len(p), nil
 	}
-	return w.ResponseWriter.Write(p)
+	w.late.begin(w, w.Status())
+	n, err := w.ResponseWriter.Write(p)
+	w.late.Wrote(p, err)
+	return n, err
 }
 
 func (w *stoppableWriter) WriteString(s string) (int, error) {
 	if w.discards() {
 		return len(s), nil
 	}
-	return w.ResponseWriter.WriteString(s)
+	w.late.begin(w, w.Status())
+	n, err := w.ResponseWriter.WriteString(s)
+	w.late.WroteString(s, err)
+	return n, err
 }
 
 func (w *stoppableWriter) CloseNotify() <-chan bool {

@@ -60,6 +60,9 @@ func (req *request) notePanic(ctx context.Context, w http.ResponseWriter, sent r
 
 // endAfterPanic replaces respond after a panic. It must run after the key has been released.
 func (req *request) endAfterPanic() {
+	if req.cause == ErrRunFailed {
+		req.removeUploads()
+	}
 	if req.outerResponds() {
 		return
 	}
@@ -68,6 +71,15 @@ func (req *request) endAfterPanic() {
 	}
 	if cause := req.panicked.cancelled; cause != nil && reasonFor(cause) != "" {
 		req.observe(req.r.Context(), lock.Denied{Key: req.key, Reason: string(reasonFor(cause)), Wait: req.elapsed(), Err: cause})
+	}
+}
+
+// removeUploads deletes the temporary files of a parsed form, which net/http keeps after a panic.
+func (req *request) removeUploads() {
+	for _, r := range [...]*http.Request{req.r, req.handled.r} {
+		if r != nil && r.MultipartForm != nil {
+			_ = r.MultipartForm.RemoveAll() // net/http also ignores this error.
+		}
 	}
 }
 

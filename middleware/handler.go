@@ -48,8 +48,11 @@ func (req *request) runHandler() outcome {
 		req.cause = ErrFailed // like a server error, the denial is not recorded
 		return outcome{ran: true, denial: base.Ptr(req.denialFor(err)), encoding: encoding}
 	}
-	reason := reasonFor(req.cause)
-	if reason == "" || req.outerResponds() || (sent.Written() && !partial(w, req.r, sent)) {
+	reason, hasReaders := reasonFor(req.cause), req.claim != nil || req.run != nil
+	if reason != "" || (hasReaders && req.cause != nil) {
+		req.keepWhole(w, sent)
+	}
+	if reason == "" || req.outerResponds() || req.whole {
 		return outcome{ran: true, bypassed: req.scope.bypassed()}
 	}
 	return outcome{ran: true, partial: sent.Written(), denial: base.Ptr(newDenial(reason, 0, req.cause)), encoding: encoding}

@@ -114,10 +114,11 @@ type Claim interface {
 	Writer(w http.ResponseWriter) http.ResponseWriter
 
 	// End stores the response and returns within three seconds. If Writer was not called,
-	// End stores nothing. cause is nil if the handler finished normally. Otherwise it is
-	// the cause of the handler's context, [ErrRunFailed] after a panic, or [ErrNotShared]
-	// or [ErrFailed] if outer middleware writes the response. If the response is the denial of
-	// an inner guard, cause is ErrRunFailed after a stopped handler, and otherwise ErrFailed.
+	// End stores nothing. cause is nil if the handler finished its response, even after its
+	// context had ended. Otherwise it is the cause of the handler's context, [ErrRunFailed]
+	// after a panic, or [ErrNotShared] or [ErrFailed] if outer middleware writes the response.
+	// If the response is the denial of an inner guard, cause is ErrRunFailed after a stopped
+	// handler, and otherwise ErrFailed.
 	//
 	// unsent reports that a write to the client failed and was hidden from the handler.
 	End(ctx context.Context, cause error) (unsent bool)
@@ -262,7 +263,10 @@ func (req *request) store(out *outcome) {
 	if req.claim == nil {
 		return
 	}
-	cause := cmp.Or(req.cause, req.inner.cause())
+	cause := req.inner.cause()
+	if !req.whole {
+		cause = cmp.Or(req.cause, cause)
+	}
 	unsent := req.claim.End(context.WithoutCancel(req.ctx), cause)
 	if unsent {
 		out.partial = true
@@ -270,7 +274,7 @@ func (req *request) store(out *outcome) {
 	if claim, ok := req.claim.(optional.PendingClaim); ok && req.entry.Keyed {
 		req.holder().pendingRecord.Store(claim.Pending())
 	}
-	if req.outer != nil && req.entry.detach > 0 && req.cause == context.Canceled {
+	if req.outer != nil && req.entry.detach > 0 && cause == context.Canceled {
 		req.guard.problems.Report(req.ctx, innerDisconnect, nil)
 	}
 }

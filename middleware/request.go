@@ -68,6 +68,7 @@ type request struct {
 
 	// runHandler
 	cause    error // reason why the handler did not complete its response; see Claim.End
+	whole    bool  // whether the response is complete although cause is set
 	panicked handlerPanic
 	handled  handledRequest
 }

@@ -23,6 +23,9 @@ func (req *request) respond(out outcome) (ran bool) {
 	ctx := req.r.Context()
 	reportToOuter(ctx, out)
 	req.noteDenial(out)
+	if out.partial {
+		req.removeUploads()
+	}
 	switch {
 	case out.denial != nil && !out.ran && clientLeft(ctx):
 		req.observe(ctx, lock.Abandoned{Key: req.key, Wait: req.elapsed()})

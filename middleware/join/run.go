@@ -27,9 +27,10 @@ type run struct {
 	transcript *transcript.Transcript
 	context    context.Context // context of the handler
 	cancel     context.CancelCauseFunc
-	cut        atomic.Bool // whether the handler was stopped before it returned
+	cut        atomic.Bool // whether the handler was stopped, and its response can be partial
 
 	closeWhenRemote bool     // used only by the leader
+	whole           bool     // whether the guard has called Finished; used only by the leader
 	except          []string // runs of other processes that cannot be followed; used only by the leader
 
 	detach   time.Duration // time that a recorded handler may run without viewers
@@ -41,9 +42,10 @@ type run struct {
 }
 
 var (
-	_ middleware.Run        = (*run)(nil)
-	_ optional.ResumableRun = (*run)(nil)
-	_ optional.ClosableRun  = (*run)(nil)
+	_ middleware.Run         = (*run)(nil)
+	_ optional.ResumableRun  = (*run)(nil)
+	_ optional.ClosableRun   = (*run)(nil)
+	_ optional.FinishableRun = (*run)(nil)
 )
 
 // newRun returns a run whose context has the values of ctx, but not its cancellation.
@@ -81,6 +83,9 @@ func (r *run) StopPacing() { r.transcript.StopPacing() }
 // These methods implement [optional.ClosableRun].
 func (r *run) Close()           { r.stopped() }
 func (r *run) CloseWhenRemote() { r.closeWhenRemote = true }
+
+// Finished implements [optional.FinishableRun].
+func (r *run) Finished() { r.whole = true }
 
 // returned records that the handler has returned.
 func (r *run) returned() {
@@ -272,7 +277,7 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 		}
 	}()
 	err = lead(record, r.WithContext(run.context), run)
-	run.cut.Store(run.context.Err() != nil)
+	run.cut.Store(run.context.Err() != nil && !run.whole)
 	if cause = err; errors.Is(err, middleware.ErrNotShared) {
 		guard.Report(ctx, responseHidden, nil)
 	}

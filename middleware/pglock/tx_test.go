@@ -245,6 +245,14 @@ func TestTransactionalRoute(t *testing.T) {
 		pod.serve(t, "a", http.NotFound)
 		requireReplay(t, pod.serve(t, "a", http.NotFound))
 	})
+	t.Run("records no late success without Save", func(t *testing.T) {
+		pod.serve(t, "a", func(w http.ResponseWriter, r *http.Request) {
+			lease, _ := lock.From(r.Context())
+			require.NoError(t, lease.Release(t.Context())) // cancels the handler's context
+			w.WriteHeader(http.StatusNoContent)
+		})
+		require.Equal(t, "paid", pod.pay(t, "a").Body.String())
+	})
 	t.Run("accepts a gin.Context only with ContextWithFallback", func(t *testing.T) {
 		gin.SetMode(gin.TestMode)
 		router := gin.New()

@@ -73,7 +73,11 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause error) *record {
 	answer := c.describe(copied.Header, c.bodyForHooks(&copied.Body))
 	saved := c.savedStatus.Load()
-	if c.of.transactional && c.entry.Keyed && saved == nil && cause == nil && answer.Status/100 == 2 && !isRead(c.r.Method) {
+	unsaved := c.of.transactional && c.entry.Keyed && saved == nil && answer.Status/100 == 2 && !isRead(c.r.Method)
+	if unsaved && c.r.Context().Err() != nil { // The cancellation may have ended the transaction.
+		return nil
+	}
+	if unsaved && cause == nil {
 		guard.Report(ctx, notSaved, nil)
 	}
 	switch {
@@ -88,7 +92,7 @@ func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause erro
 	case errors.Is(cause, middleware.ErrNotShared), errors.Is(copied.Err, transcript.ErrHijacked), copied.Head.Status < 200:
 		guard.Report(ctx, responseHidden, nil)
 		return c.tombstone(middleware.OutcomeUnknown)
-	case cause != nil && (errors.Is(cause, middleware.ErrRunFailed) || !copied.Whole(c.r.Method)), copied.Failed, copied.Short(c.r.Method):
+	case cause != nil, copied.Short(c.r.Method):
 		return c.tombstone(middleware.CutShort)
 	case !c.of.storable(answer), isEvent(c.entry) && !c.of.hasStorable && answer.Status/100 != 2:
 		return nil

@@ -72,7 +72,7 @@ func TestAbortedReplayDuringClaimIsReported(t *testing.T) {
 		outside: func(next http.Handler) http.Handler {
 			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if r.Header.Get("X-Stainless-Fails") != "" {
-					w = &failingWriter{w, 0}
+					w = failingWriter{w, new(atomic.Int32)}
 				}
 				next.ServeHTTP(w, r)
 			})
@@ -199,47 +199,59 @@ func TestPanickingHookLeavesOutcomeUnknown(t *testing.T) {
 	}
 }
 
-// failingWriter fails only its second write.
+// failingWriter fails only the second of all writes.
 type failingWriter struct {
 	http.ResponseWriter
-	n int
+	writes *atomic.Int32
 }
 
-func (f *failingWriter) Write(p []byte) (int, error) {
-	if f.n++; f.n == 2 {
+func (f failingWriter) Unwrap() http.ResponseWriter { return f.ResponseWriter }
+
+func (f failingWriter) Write(p []byte) (int, error) {
+	if f.writes.Add(1) == 2 {
 		return 0, errors.New("it is full")
 	}
 	return f.ResponseWriter.Write(p)
 }
 
-// If a failed write stops the handler, the partial response is not replayed. A detached handler
-// does not see the error and writes the whole response.
+// If a failed write stops the handler, the partial response is not replayed. A handler that is
+// detached or has not flushed does not see the error, and writes the whole response.
 func TestFailedWrites(t *testing.T) {
+	replayed := func(a answer) {
+		require.True(t, a.replayed())
+		require.Equal(t, "one two three", a.Text)
+	}
 	for name, tt := range map[string]struct {
 		changes []change
 		detach  time.Duration
+		flushes bool
 		check   func(a answer)
 	}{
-		"keyed":    {[]change{key("k")}, 0, func(a answer) { requireDenied(t, a, http.StatusConflict, middleware.CutShort, true) }},
-		"unkeyed":  {nil, 0, func(a answer) { require.False(t, a.replayed()) }},
-		"detached": {[]change{key("k")}, time.Minute, func(a answer) { require.True(t, a.replayed()); require.Equal(t, "one two three", a.Text) }},
+		"keyed":     {[]change{key("k")}, 0, true, func(a answer) { requireDenied(t, a, http.StatusConflict, middleware.CutShort, true) }},
+		"unkeyed":   {nil, 0, true, func(a answer) { require.False(t, a.replayed()) }},
+		"detached":  {[]change{key("k")}, time.Minute, true, replayed},
+		"unflushed": {nil, 0, false, replayed},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := serve(t, setup{
 				opts: []replay.Option{replay.WithDetach(tt.detach), replay.WithUnkeyed(time.Minute)},
 				outside: func(next http.Handler) http.Handler {
-					return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { next.ServeHTTP(&failingWriter{w, 0}, r) })
+					var writes atomic.Int32
+					return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { next.ServeHTTP(failingWriter{w, &writes}, r) })
 				},
 				handler: func(w http.ResponseWriter, _ *http.Request) {
 					for _, text := range []string{"one ", "two ", "three"} {
 						if _, err := fmt.Fprint(w, text); err != nil {
 							return
 						}
+						if tt.flushes {
+							_ = http.NewResponseController(w).Flush()
+						}
 					}
 				},
 			})
 			first := s.send(tt.changes...)
-			require.Equal(t, tt.detach > 0, first.Err != nil, "the response must be aborted only if the handler did not see the write error")
+			require.Equal(t, tt.detach > 0 || !tt.flushes, first.Err != nil, "the response must be aborted only if the handler did not see the write error")
 			tt.check(s.send(tt.changes...))
 		})
 	}

@@ -79,7 +79,7 @@ func WithRequiredKey() Option {
 //
 // A response is not recorded if it has Set-Cookie, Cache-Control: private or no-store, or Vary: *
 // or User-Agent, or if middleware.WithJoin could not share it. A disconnect cancels the handler
-// of such a request. If the handler is stopped, the next request runs it again.
+// of such a request. If it then leaves no whole response, the next request runs it again.
 func WithUnkeyed(keep time.Duration) Option {
 	err := base.ErrorIf(keep < 0 || (keep > 0 && keep < time.Millisecond), "WithUnkeyed: %v: must be 0, or a millisecond or more: is the unit missing?", keep)
 	return base.Option(err, func(c *config) { c.unkeyed = keep })
@@ -88,7 +88,7 @@ func WithUnkeyed(keep time.Duration) Option {
 // WithDetach sets how long the handler of a request with an Idempotency-Key continues after its
 // client has disconnected, so that the retry finds a response. The handler's context is then
 // cancelled. The default is [DefaultDetach]. With 0, a disconnect cancels the context immediately,
-// and retries are rejected as middleware.CutShort.
+// and retries are rejected as middleware.CutShort, unless the handler still sends a whole response.
 //
 // If middleware cancels the request's context without a cause, that counts as a disconnect. Any
 // other cancellation reaches the handler immediately. A handler that ignores its context holds the
@@ -146,7 +146,7 @@ func WithTransactions() Option {
 // WithStorable sets the function that decides whether a response is recorded. If f returns false,
 // the next request with the same Idempotency-Key runs the handler again. The default is [Storable].
 //
-// The Recorder calls f concurrently, once for each handler that was not stopped. If the body is too
+// The Recorder calls f concurrently, once for each whole response. If the body is too
 // large to record, f receives no body.
 func WithStorable(f func(Response) bool) Option {
 	err := base.ErrorIf(f == nil, "WithStorable: the function is nil")
@@ -170,8 +170,8 @@ func Storable(r Response) bool {
 // Idempotency-Key are rejected as middleware.CutShort. The default is [Complete]. The Recorder
 // calls f concurrently.
 //
-// A response is never complete if it is shorter than its Content-Length, or if its handler was
-// stopped or panicked.
+// A response is never complete if it is shorter than its Content-Length, if its handler panicked,
+// or if its handler was stopped and the guard cannot tell that the response is whole.
 func WithComplete(f func(Response) bool) Option {
 	err := base.ErrorIf(f == nil, "WithComplete: the function is nil")
 	return base.Option(err, func(c *config) { c.complete, c.hasHooks = f, true })

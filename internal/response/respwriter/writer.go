@@ -66,6 +66,7 @@ type Writer struct {
 
 	handler   context.Context // context for [LateError], or nil
 	rejection *Rejection      // value in that context, or nil
+	late      *LateSuccess    // nil for an ordinary response
 }
 
 // Wrap initializes w and returns the ResponseWriter for the handler. The result implements
@@ -100,6 +101,7 @@ func (w *Writer) WriteHeader(status int) {
 		w.discarding = true
 		return
 	}
+	w.begin(status)
 	w.hooks.WriteHeader(status)
 	if !Informational(status) {
 		w.commit(status)
@@ -110,8 +112,10 @@ func (w *Writer) Write(p []byte) (int, error) {
 	if w.discarding {
 		return len(p), nil
 	}
+	w.begin(http.StatusOK)
 	w.writing.Store(true)
 	n, err := w.hooks.Write(p)
+	w.late.Wrote(p, err)
 	w.wrote(n)
 	return n, err
 }
@@ -120,8 +124,10 @@ func (w *Writer) WriteString(s string) (int, error) {
 	if w.discarding {
 		return len(s), nil
 	}
+	w.begin(http.StatusOK)
 	w.writing.Store(true)
 	n, err := w.hooks.WriteString(s)
+	w.late.WroteString(s, err)
 	w.wrote(n)
 	return n, err
 }
@@ -129,6 +135,10 @@ func (w *Writer) WriteString(s string) (int, error) {
 func (w *Writer) ReadFrom(src io.Reader) (int64, error) {
 	if w.discarding {
 		return io.Copy(io.Discard, src)
+	}
+	w.begin(http.StatusOK)
+	if w.late != nil {
+		return w.copyLate(src)
 	}
 	w.writing.Store(true)
 	n, err := w.hooks.ReadFrom(src)
@@ -147,6 +157,7 @@ func (w *Writer) FlushError() error {
 	if !w.canFlush {
 		return http.ErrNotSupported
 	}
+	w.late.Flushed()
 	w.writing.Store(true)
 	err := w.hooks.FlushError()
 	w.wrote(0)

@@ -2,6 +2,7 @@ package transcript
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -22,7 +23,6 @@ var ErrTooLong = errors.New("transcript: the response is too long to be copied")
 type Copy struct {
 	Head    Head
 	Header  http.Header // the committed header, including values from outer middleware
-	Begun   bool        // false if the handler wrote nothing
 	Length  int         // the Content-Length, or -1
 	Size    int         // body bytes written
 	Body    blocks.Buffer
@@ -32,16 +32,12 @@ type Copy struct {
 	Unsent  bool  // a write failed, and the error was hidden from the handler
 }
 
-// Whole reports whether the response is certainly complete: it has no body, or the body has
-// the declared length.
-func (c *Copy) Whole(method string) bool {
-	hasDeclaredLength := c.Length >= 0 && c.Length == c.Size
-	return c.Begun && (Bodiless(method, c.Head.Status) || hasDeclaredLength)
-}
-
-// Short reports whether the body is shorter than declared.
+// Short reports whether the body is shorter than declared, or may be so after a failed write.
 func (c *Copy) Short(method string) bool {
-	return c.Length > c.Size && !Bodiless(method, c.Head.Status)
+	if Bodiless(method, c.Head.Status) {
+		return false
+	}
+	return c.Length > c.Size || (c.Failed && c.Length < 0)
 }
 
 // Bodiless reports whether a response has no body, regardless of its Content-Length
@@ -57,12 +53,16 @@ type Tee struct {
 	limit    blocks.Limit
 	memory   *memlimit.Hold
 	detached bool
+	flushed  bool
+	unsent   error // error of the connection that was hidden from the handler, or nil
 	copied   Copy
 }
 
 // NewTee returns a Tee that copies a body within limit, and the writer for the handler. The
-// copy is counted in memory, which the caller must release. If detached is true, the handler's
-// writes still succeed after the client has disconnected.
+// copy is counted in memory, which the caller must release.
+//
+// After the client has disconnected, the handler's writes still succeed, so that the copy is
+// complete. Unless detached is true, that ends at the first flush or at the limit.
 func NewTee(w http.ResponseWriter, limit blocks.Limit, memory *memlimit.Hold, detached bool) (*Tee, http.ResponseWriter) {
 	t := &Tee{limit: limit, memory: memory, detached: detached}
 	return t, t.wrap(w, t)
@@ -75,7 +75,7 @@ func (t *Tee) Finish() *Copy {
 		t.applyHeader() // The response stays open for outer middleware.
 		t.copyHead(http.StatusOK)
 	}
-	t.copied.Begun, t.copied.Size, t.copied.Trailer = t.status != 0, t.size, t.trailer()
+	t.copied.Size, t.copied.Trailer = t.size, t.trailer()
 	maps.Copy(t.client.Header(), t.copied.Trailer)
 	return &t.copied
 }
@@ -103,11 +103,12 @@ func tee[T []byte | string](t *Tee, p T, send func(T) (int, error)) (n int, err 
 	if err := t.checkWrite(len(p)); err != nil {
 		return 0, err
 	}
-	if !t.copied.Unsent {
+	if t.unsent == nil {
 		n, err = send(p)
 	}
-	if t.hide(err) {
-		n, err = len(p), nil
+	err = t.hide(err)
+	if err == nil {
+		n = len(p)
 	}
 	t.size += n
 	keep(t, p[:n])
@@ -133,16 +134,16 @@ func keep[T []byte | string](t *Tee, p T) {
 
 func (t *Tee) FlushError() error {
 	t.WriteHeader(http.StatusOK)
-	c := &t.copied
-	if !c.Unsent {
-		if err := t.client.FlushError(); err != nil && !t.hide(err) {
-			return err
-		}
+	t.flushed = true
+	var err error
+	if t.unsent == nil {
+		err = t.client.FlushError()
 	}
-	if c.Err == nil {
-		c.Body.Flush()
+	err = t.hide(err)
+	if err == nil && t.copied.Err == nil {
+		t.copied.Body.Flush()
 	}
-	return nil
+	return err
 }
 
 func (t *Tee) Hijack() (net.Conn, *bufio.ReadWriter, error) {
@@ -158,13 +159,18 @@ func (t *Tee) discard(reason error) {
 	t.memory.Set(0)
 }
 
-// hide records the result of a write. It reports whether the client is gone and the handler
-// must continue without an error.
-func (t *Tee) hide(err error) bool {
-	if respwriter.IsConnectionError(err) {
-		t.copied.Unsent, t.copied.Failed = t.detached, !t.detached
+// hide records the result of a write or a flush, and returns the error for the handler.
+func (t *Tee) hide(err error) error {
+	err = cmp.Or(t.unsent, err)
+	if !respwriter.IsConnectionError(err) {
+		return err
 	}
-	return t.copied.Unsent
+	if t.detached || (!t.flushed && t.copied.Err == nil) {
+		t.unsent, t.copied.Unsent = err, true
+		return nil
+	}
+	t.copied.Failed = true
+	return err
 }
 
 // Send writes the body and the trailer to w, and flushes where the handler flushed. If ctx

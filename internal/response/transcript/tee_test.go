@@ -96,7 +96,6 @@ func TestTeeCopyEqualsTheClientsResponse(t *testing.T) {
 		handler func(t *testing.T, w http.ResponseWriter)
 		body    string          // as the client receives it
 		want    transcript.Copy // without the fields that are compared with the client's response
-		whole   bool            // result of Copy.Whole
 	}{
 		{"header, flushes and trailers", "GET", func(t *testing.T, w http.ResponseWriter) {
 			h := w.Header()
@@ -112,45 +111,45 @@ func TestTeeCopyEqualsTheClientsResponse(t *testing.T) {
 			write(t, w, "text", nil)
 			h.Set("X-Sum", "9")
 			h.Set(http.TrailerPrefix+"X-Also", "b")
-		}, "some text", transcript.Copy{Begun: true, Length: -1, Size: 9, Body: bodyOf("some text", 0, 5)}, false},
+		}, "some text", transcript.Copy{Length: -1, Size: 9, Body: bodyOf("some text", 0, 5)}},
 		{"Content-Length", "GET", func(t *testing.T, w http.ResponseWriter) {
 			w.Header().Set("Content-Length", "4")
 			write(t, w, "text", nil)
-		}, "text", transcript.Copy{Begun: true, Length: 4, Size: 4, Body: bodyOf("text")}, true},
+		}, "text", transcript.Copy{Length: 4, Size: 4, Body: bodyOf("text")}},
 		{"more than the Content-Length", "GET", func(t *testing.T, w http.ResponseWriter) {
 			w.Header().Set("Content-Length", "4")
 			assert.NoError(t, writeAndFlush(w, "text"))
 			write(t, w, "more", http.ErrContentLength)
-		}, "text", transcript.Copy{Begun: true, Length: 4, Size: 4, Body: bodyOf("text", 4)}, true},
+		}, "text", transcript.Copy{Length: 4, Size: 4, Body: bodyOf("text", 4)}},
 		{"ReadFrom", "GET", func(t *testing.T, w http.ResponseWriter) {
 			w.WriteHeader(http.StatusOK)
 			_, err := io.Copy(w, struct{ io.Reader }{strings.NewReader("text")})
 			assert.NoError(t, err)
-		}, "text", transcript.Copy{Begun: true, Length: -1, Size: 4, Body: bodyOf("text")}, false},
+		}, "text", transcript.Copy{Length: -1, Size: 4, Body: bodyOf("text")}},
 		{"at the limit", "GET", func(t *testing.T, w http.ResponseWriter) {
 			write(t, w, "0123456789", nil)
-		}, "0123456789", transcript.Copy{Begun: true, Length: -1, Size: 10, Body: bodyOf("0123456789")}, false},
+		}, "0123456789", transcript.Copy{Length: -1, Size: 10, Body: bodyOf("0123456789")}},
 		{"too long", "GET", func(t *testing.T, w http.ResponseWriter) {
 			assert.NoError(t, writeAndFlush(w, "0123456789"))
 			assert.NoError(t, writeAndFlush(w, "a"))
 			assert.NoError(t, writeAndFlush(w, "b"))
-		}, "0123456789ab", transcript.Copy{Begun: true, Length: -1, Size: 12, Err: transcript.ErrTooLong}, false},
+		}, "0123456789ab", transcript.Copy{Length: -1, Size: 12, Err: transcript.ErrTooLong}},
 		{"nothing", "GET", func(_ *testing.T, w http.ResponseWriter) {
 			w.Header().Set("X-Handler", "a")
-		}, "", transcript.Copy{Length: -1}, false},
+		}, "", transcript.Copy{Length: -1}},
 		{"HEAD", "HEAD", func(t *testing.T, w http.ResponseWriter) {
 			w.Header().Set("Content-Length", "9")
 			write(t, w, "text", nil)
-		}, "", transcript.Copy{Begun: true, Length: 9, Size: 4, Body: bodyOf("text")}, true},
+		}, "", transcript.Copy{Length: 9, Size: 4, Body: bodyOf("text")}},
 		{"204", "GET", func(t *testing.T, w http.ResponseWriter) {
 			w.WriteHeader(http.StatusNoContent)
 			write(t, w, "text", http.ErrBodyNotAllowed)
-		}, "", transcript.Copy{Begun: true, Length: -1}, true},
+		}, "", transcript.Copy{Length: -1}},
 		{"304", "GET", func(t *testing.T, w http.ResponseWriter) {
 			w.Header().Set("Etag", `"x"`)
 			w.WriteHeader(http.StatusNotModified)
 			write(t, w, "text", http.ErrBodyNotAllowed)
-		}, "", transcript.Copy{Begun: true, Length: -1}, true},
+		}, "", transcript.Copy{Length: -1}},
 	}
 	eachProtocol(t, func(t *testing.T, http2 bool) {
 		for _, tt := range tests {
@@ -171,7 +170,6 @@ func TestTeeCopyEqualsTheClientsResponse(t *testing.T) {
 				if c.Length >= 0 {
 					require.EqualValues(t, resp.ContentLength, c.Length)
 				}
-				require.Equal(t, tt.whole, c.Whole(tt.method))
 				require.False(t, c.Short(tt.method))
 				require.Equal(t, tt.want.Body.Blocks(), c.Body.Blocks())
 				c.Head, c.Header, c.Trailer, c.Body = transcript.Head{}, nil, nil, tt.want.Body

@@ -26,6 +26,13 @@ type Failer interface {
 	Failed() bool
 }
 
+// A LateResponder is an adapter's handler that sees the start of a response earlier than the guard's
+// writer. LateSuccess is *respwriter.LateSuccess, which this package cannot import.
+type LateResponder[LateSuccess any] interface {
+	// LateSuccess returns the 2xx response that the handler has begun after its context had ended, or nil.
+	LateSuccess() LateSuccess
+}
+
 // A Bypasser is an adapter's placeholder for a handler. The guard does not protect or run it, and
 // only lets it report a problem of the set-up.
 type Bypasser interface {
@@ -98,6 +105,12 @@ type ClosableRun interface {
 	// CloseWhenRemote refuses new followers once the run follows another process. A later request
 	// then asks that process itself, and cannot join an answer whose end is still in transit.
 	CloseWhenRemote()
+}
+
+// A FinishableRun is a middleware.Run whose followers otherwise fail if the handler's context has ended.
+type FinishableRun interface {
+	// Finished reports that the response is whole.
+	Finished()
 }
 
 // A LogFinisher is a middleware.StreamLog whose End can overlap other commands.

@@ -1,0 +1,51 @@
+package middleware
+
+import (
+	"errors"
+	"net/http"
+
+	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/internal/stores/optional"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// isWhole reports whether the response is complete, although the handler's context had ended with
+// req.cause before the handler returned. The result applies to the client, the followers and the
+// record. w is the handler's writer.
+func (req *request) isWhole(w http.ResponseWriter, sent respwriter.Progress) bool {
+	if sent.Written() && !partial(w, req.r, sent) {
+		return true
+	}
+	// After a Stop or an interrupt, a handler often returns a part of its work.
+	late := lateSuccess(req.next, sent)
+	if !late.InOnePiece() || errors.Is(req.cause, lock.ErrInterrupted) || unanswered(req.next) {
+		return false
+	}
+	isWebhook := req.guard.preset.PerKey
+	return isWebhook || late.Status() == http.StatusNoContent || late.IsJSONDocument(w.Header())
+}
+
+// keepWhole delivers the response of a handler whose context has ended, if that response is whole.
+func (req *request) keepWhole(w http.ResponseWriter, sent respwriter.Progress) {
+	req.whole = req.isWhole(w, sent)
+	if !req.whole {
+		return
+	}
+	if !sent.Written() { // gin has only noted the status.
+		w.WriteHeader(lateSuccess(req.next, sent).Status())
+	}
+	if run, ok := req.run.(optional.FinishableRun); ok {
+		run.Finished()
+	}
+}
+
+// lateSuccess returns nil unless the handler has begun a 2xx response after its context had ended.
+func lateSuccess(next http.Handler, sent respwriter.Progress) *respwriter.LateSuccess {
+	if adapter, ok := next.(optional.LateResponder[*respwriter.LateSuccess]); ok {
+		return adapter.LateSuccess()
+	}
+	if own, ok := sent.(*respwriter.Writer); ok {
+		return own.LateSuccess()
+	}
+	return nil
+}
