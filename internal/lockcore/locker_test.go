@@ -169,38 +169,19 @@ func TestReleaseAfterTheLastPollIsNoticed(t *testing.T) {
 	})
 }
 
-// An interruptStore records the token that was interrupted, and delays the reply to a release.
-type interruptStore struct {
-	*slowStore
-	interrupted string
-}
-
-func (s *interruptStore) Release(ctx context.Context, c lockcore.Claim) error {
-	defer time.Sleep(100 * time.Millisecond)
-	return s.slowStore.Release(ctx, c)
-}
-
-func (s *interruptStore) Interrupt(_ context.Context, _, token string) error {
-	s.interrupted = token
-	return nil
-}
-
 func TestInterruptDuringAReleaseReachesTheNextHolder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		store := &interruptStore{slowStore: newSlowStore()}
-		l := lockcore.New(store, lockcore.Config{Observer: func(context.Context, lock.Event) {}})
-		defer l.Close()
-		lease, err := l.Acquire(t.Context(), "k", waitFor(0))
-		require.NoError(t, err)
-		go lease.Release(t.Context())
+		s := newScript(replies{"Release": {{after: 100 * ms}}})
+		s.holder = "another process"
+		l := s.open(t, s)
+		go hold(t, l, lock.Options{}).Release(t.Context())
 		synctest.Wait()
-		store.holders.Store("k", "another process")
 
-		held, err := l.Interrupt(t.Context(), "k")
+		held, err := l.Interrupt(t.Context(), "key")
 		require.NoError(t, err)
 		require.True(t, held)
+		require.Equal(t, []lockcore.Claim{{Key: "key", Token: s.holder}}, s.claimsOf("Interrupt"))
 		time.Sleep(time.Second)
-		require.Equal(t, "another process", store.interrupted)
 	})
 }
 

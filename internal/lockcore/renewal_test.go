@@ -2,88 +2,113 @@ package lockcore_test
 
 import (
 	"context"
-	"errors"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// A renewingStore replies to the nth renewal after delay(n), counted from 0.
-type renewingStore struct {
-	*slowStore
-	delay    func(n int64) time.Duration
-	renewals atomic.Int64
-}
-
-func (s *renewingStore) Extend(ctx context.Context, _ lockcore.Claim) error {
-	base.Sleep(ctx, s.delay(s.renewals.Add(1)-1))
-	return ctx.Err()
-}
-
-func (*renewingStore) Interrupted(context.Context, lockcore.Claim) (bool, error) { return false, nil }
-
-func TestRenewalHasUntilItsLeaseEnds(t *testing.T) {
-	const never, ttl = time.Hour, lock.DefaultTTL
-	first := func(first, others time.Duration) func(int64) time.Duration {
-		return func(n int64) time.Duration {
-			if n == 0 {
-				return first
-			}
-			return others
-		}
-	}
+func TestRenewalsDecideWhenALeaseEnds(t *testing.T) {
+	lateLoss := reply{after: 2 * time.Second, err: lock.ErrStolen, arrived: true}
 	for name, c := range map[string]struct {
-		delay func(int64) time.Duration
-		lasts time.Duration
+		extend []reply
+		end    time.Duration
+		cause  error
 	}{
-		"every reply is slow":           {first(4*time.Second, 4*time.Second), time.Minute},
-		"one connection is silent":      {first(never, 0), time.Minute},
-		"a reply counts from its start": {first(6*time.Second, never), ttl/3 + ttl},
-		"the reply follows the end":     {first(7*time.Second, never), ttl},
+		"every reply is slow":                  {[]reply{{after: 4 * time.Second}}, time.Minute, nil},
+		"one connection is silent":             {[]reply{silence, success}, time.Minute, nil},
+		"some renewals fail":                   {[]reply{failure, failure, success}, time.Minute, nil},
+		"a later attempt has already replied":  {[]reply{lateLoss, success}, time.Minute, nil},
+		"all renewals fail":                    {[]reply{failure}, validity, lock.ErrExpired},
+		"a reply counts from its start":        {[]reply{{after: 6 * time.Second}, silence}, renewal + validity, lock.ErrExpired},
+		"the reply would arrive after the end": {[]reply{{after: 7 * time.Second}, silence}, validity, lock.ErrExpired},
+		"the key has another holder":           {[]reply{{after: ms, err: lock.ErrStolen}}, renewal + ms, lock.ErrStolen},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := lockcore.New(&renewingStore{slowStore: newSlowStore(), delay: c.delay}, lockcore.Config{Observer: func(context.Context, lock.Event) {}})
-				defer l.Close()
-				start := time.Now()
-				lease, err := l.Acquire(t.Context(), "key", lock.Options{})
-				require.NoError(t, err)
-				base.Sleep(lease.Context(), time.Minute)
-				require.WithinRange(t, time.Now(), start.Add(c.lasts-200*time.Millisecond), start.Add(c.lasts+time.Millisecond))
+				s := newScript(replies{"Extend": c.extend})
+				lease := hold(t, s.open(t, s), lock.Options{})
+				assert.Equal(t, c.end, s.endOf(lease))
+				assert.Equal(t, c.cause, context.Cause(lease.Context()))
+				time.Sleep(lateLoss.after)
 			})
 		})
 	}
 }
 
-// A muteStore grants the first claim, but then replies only to further acquires.
-type muteStore struct{ *slowStore }
-
-var errMute = errors.New("no reply")
-
-func (s muteStore) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error) {
-	if _, err := s.slowStore.Acquire(ctx, c); err != nil {
-		return 0, err
-	}
-	return 0, errMute
+// After a pause, a process can read a reply before its overdue timers fire.
+func TestLateReplyDoesNotReviveALease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScript(replies{"Extend": {{after: validity - renewal, arrived: true}, failure}})
+		lease := hold(t, s.open(t, s), lock.Options{})
+		lockcore.DelayExpiry(lease, validity+ms)
+		assert.Equal(t, validity+ms, s.endOf(lease))
+	})
 }
 
-func (muteStore) Release(context.Context, lockcore.Claim) error  { return errMute }
-func (muteStore) Holder(context.Context, string) (string, error) { return "", errMute }
-
-func TestAbandonedClaimThatCannotBeCheckedIsNotContention(t *testing.T) {
+func TestLeasesRenewTogetherUntilTheirRelease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := lockcore.New(muteStore{newSlowStore()}, lockcore.Config{})
-		defer l.Close()
-		for range 2 {
-			_, err := l.Acquire(t.Context(), "key", lock.Options{})
-			require.ErrorIs(t, err, lock.ErrUnavailable)
+		s := newScript(nil)
+		l := s.open(t, s)
+		first := hold(t, l, lock.Options{})
+		time.Sleep(10 * ms)
+		_, err := l.Acquire(t.Context(), "second", lock.Options{})
+		require.NoError(t, err)
+		time.Sleep(renewal)
+		require.NoError(t, first.Release(t.Context()))
+		time.Sleep(renewal)
+		assert.Equal(t, []time.Duration{renewal, renewal, 2 * renewal}, s.timesOf("Extend"))
+	})
+}
+
+func TestFailedRenewalIsRepeatedAfterAPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScript(replies{"Extend": {failure}})
+		s.endOf(hold(t, s.open(t, s), lock.Options{}))
+		times := s.timesOf("Extend")
+		require.Greater(t, len(times), 20)
+		for i, at := range times[1:] {
+			assert.InDelta(t, 200*ms, at-times[i], float64(100*ms))
 		}
 	})
+}
+
+func TestShortLeaseSurvivesASilentConnection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScript(replies{"Extend": {silence, success}, "Interrupted": {silence}})
+		assert.Equal(t, time.Minute, s.endOf(hold(t, s.open(t, s), lock.Options{TTL: 600 * ms, Work: "work"})))
+	})
+}
+
+func TestHolderNoticesAnInterrupt(t *testing.T) {
+	for name, c := range map[string]struct {
+		options     lock.Options
+		interrupted []reply
+		end         time.Duration
+	}{
+		"after a renewal":           {lock.Options{}, nil, renewal},
+		"sooner with Work":          {lock.Options{Work: "work"}, nil, 200 * ms},
+		"sooner with Interrupt":     {lock.Options{Interrupt: true}, nil, 200 * ms},
+		"not from a failed command": {lock.Options{Work: "work"}, []reply{failure, success}, 400 * ms},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := newScript(replies{"Interrupted": c.interrupted})
+				s.stopAt = ms
+				lease := hold(t, s.open(t, s), c.options)
+				assert.Equal(t, c.end, s.endOf(lease))
+				assert.Equal(t, lock.ErrInterrupted, context.Cause(lease.Context()))
+
+				checks := s.timesOf("Interrupted")
+				time.Sleep(time.Minute)
+				assert.Equal(t, checks, s.timesOf("Interrupted"), "an interrupted holder needs no further checks")
+				assert.NoError(t, lease.Release(t.Context()), "an interrupted holder keeps the key")
+			})
+		})
+	}
 }
