@@ -48,23 +48,21 @@ func Run(t *testing.T, open func(t *testing.T) Fixture) {
 	case (f.Break == nil) != (f.Heal == nil):
 		t.Fatal("locktest: a Fixture must have both Break and Heal, or neither")
 	}
-	runCase := func(t *testing.T, run func(*testing.T)) { run(t) }
+	runCase := func(t *testing.T, name string, run func(*testing.T)) { t.Run(name, run) }
 	if runner, ok := f.Locker.(caseRunner); ok {
 		runCase = runner.RunConformanceCase
 	}
 	for _, c := range cases {
 		if c.applies == nil || c.applies(f) {
-			t.Run(c.name, func(t *testing.T) {
-				runCase(t, func(t *testing.T) { c.run(t, open(t)) })
-			})
+			runCase(t, c.name, func(t *testing.T) { c.run(t, open(t)) })
 		}
 	}
 }
 
-// If the Locker of the first Fixture is a caseRunner, it runs each case. The tests of this module
-// give each case a testing/synctest bubble in this way, because a bubble cannot have subtests.
+// If the Locker of the first Fixture is a caseRunner, it replaces t.Run. In this way, the tests of
+// this module select cases and give each case a testing/synctest bubble, which cannot have subtests.
 type caseRunner interface {
-	RunConformanceCase(t *testing.T, run func(*testing.T))
+	RunConformanceCase(t *testing.T, name string, run func(*testing.T))
 }
 
 // lockers returns Locker, and Peer if there is one.

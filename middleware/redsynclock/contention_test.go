@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
@@ -62,27 +63,26 @@ func TestExcludesPlainRedsyncProcesses(t *testing.T) {
 }
 
 func TestCrowdCostsAboutAsMuchAsOneWaiter(t *testing.T) {
-	t.Parallel()
-	srv := redistest.Start(t)
-	hold(t, open(t, dial(t, srv.Addr())), "key")
-	proxy := redistest.NewProxy(t, srv.Addr())
-	l := open(t, dial(t, proxy.Addr()))
-	cost := func(requests int, wait time.Duration) int {
-		pod := httplock.New(l, fixedKey, middleware.WithWait(wait))(http.NotFoundHandler())
-		monitor := srv.Monitor(t)
-		concurrently(requests, func(int) { assert.Equal(t, http.StatusTooManyRequests, post(pod, "/").Code) })
-		return len(monitor.Stop().TopLevel())
-	}
-	cost(1, 0) // connects and loads the scripts
-	proxy.Delay(5 * time.Millisecond)
-	one, waiting, trying := cost(1, time.Second), cost(200, time.Second), cost(200, 0)
-	t.Logf("commands: 1 waiter %d, 200 waiters %d, 200 tries %d", one, waiting, trying)
-	assert.LessOrEqual(t, waiting, 2*one)
-	assert.LessOrEqual(t, trying, 2*one)
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		require.NoError(t, store.Servers[0].Set(prefix+"key", "another process"))
+		l, link := connect(t, store, redsynclock.WithBackoff(100*time.Millisecond, 100*time.Millisecond))
+		link.Delay(5*time.Millisecond, 5*time.Millisecond)
+		cost := func(requests int, wait time.Duration) int {
+			pod := httplock.New(l, fixedKey, middleware.WithWait(wait))(http.NotFoundHandler())
+			before := store.Servers[0].CommandCount()
+			concurrently(requests, func(int) { assert.Equal(t, http.StatusTooManyRequests, post(pod, "/").Code) })
+			return store.Servers[0].CommandCount() - before
+		}
+		one := cost(1, time.Second)
+		assert.LessOrEqual(t, cost(200, time.Second), 2*one)
+		assert.Less(t, cost(200, 0), one)
+	})
 }
 
 func TestFairness(t *testing.T) {
-	t.Parallel()
-	clients := dial(t, redistest.Start(t).Addr())
-	guardtest.Fairness(t, open(t, clients), open(t, clients))
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		guardtest.Fairness(t, open(t, store.NewLink().Clients()), open(t, store.NewLink().Clients()))
+	})
 }

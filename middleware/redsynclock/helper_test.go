@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -11,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
@@ -92,4 +94,30 @@ func concurrently(n int, f func(i int)) {
 		wg.Go(func() { f(i) })
 	}
 	wg.Wait()
+}
+
+// connect returns the Locker of a new process in a bubble, and the link to its servers. The Locker
+// has connected and loaded its scripts.
+func connect(t *testing.T, store *bubble.Store, opts ...redsynclock.Option) (*redsynclock.Locker, *bubble.Link) {
+	t.Helper()
+	link := store.NewLink()
+	l := open(t, link.Clients(), opts...)
+	require.NoError(t, lockOnce(t, l, "warm-up"))
+	return l, link
+}
+
+// lockInBackground runs lockOnce, and returns when that call waits or has ended. It needs a bubble.
+func lockInBackground(t *testing.T, l lock.Locker, key string) <-chan error {
+	result := make(chan error, 1)
+	go func() { result <- lockOnce(t, l, key) }()
+	synctest.Wait()
+	return result
+}
+
+// holders reports for each server whether it has the mutex of key.
+func holders(store *bubble.Store, key string) (held []bool) {
+	for _, srv := range store.Servers {
+		held = append(held, srv.Exists(prefix+key))
+	}
+	return held
 }

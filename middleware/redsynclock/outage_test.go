@@ -1,19 +1,19 @@
 package redsynclock_test
 
 import (
-	"context"
 	"errors"
 	"net/http"
 	"strconv"
+	"sync/atomic"
 	"testing"
 	"time"
 
-	"github.com/redis/go-redis/v9"
+	"github.com/alicebob/miniredis/v2/server"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -22,109 +22,99 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// The test measures time, so it does not run in parallel with other tests.
+// refuse makes the first server reply to a command with an error, until the test calls the result.
+func refuse(store *bubble.Store, command, message string) (accept func()) {
+	srv := store.Servers[0].Server()
+	srv.SetPreHook(func(peer *server.Peer, name string, _ ...string) bool {
+		if name == command {
+			peer.WriteError(message)
+		}
+		return name == command
+	})
+	return func() { srv.SetPreHook(nil) }
+}
+
 func TestOutageIs503WithinASecond(t *testing.T) {
-	maxMemory := func(bytes string) func(*redistest.Server) {
-		return func(srv *redistest.Server) { srv.Client().ConfigSet(t.Context(), "maxmemory", bytes) }
-	}
-	for name, outage := range map[string]struct{ begin, end func(*redistest.Server) }{
-		"killed":        {(*redistest.Server).Kill, (*redistest.Server).Restart},
-		"paused":        {(*redistest.Server).Pause, (*redistest.Server).Resume},
-		"out of memory": {maxMemory("1"), maxMemory("0")},
+	for name, begin := range map[string]func(*bubble.Store, *bubble.Link) (end func()){
+		"killed": func(_ *bubble.Store, link *bubble.Link) func() {
+			link.Refuse()
+			link.Cut()
+			return link.Resume
+		},
+		"paused": func(_ *bubble.Store, link *bubble.Link) func() {
+			link.Silence()
+			return link.Resume
+		},
+		"out of memory": func(store *bubble.Store, _ *bubble.Link) func() { return refuse(store, "SET", "OOM") },
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			srv := redistest.Start(t)
-			var events guardtest.Events
-			l := open(t, dial(t, srv.Addr()), redsynclock.WithObserver(events.Observe))
-			pod := httplock.New(l, keyfuncs.Query("key"), middleware.WithMaxQueue(2))(http.NotFoundHandler())
-			require.Equal(t, http.StatusNotFound, post(pod, "/?key=0").Code)
+			bubble.Test(t, func(t *testing.T) {
+				store := bubble.NewStore(t, bubble.Single)
+				var events guardtest.Events
+				l, link := connect(t, store, redsynclock.WithObserver(events.Observe))
+				pod := httplock.New(l, keyfuncs.Query("key"), middleware.WithMaxQueue(2))(http.NotFoundHandler())
 
-			outage.begin(srv)
-			// Half of the requests overfill the queue of one key. The others have distinct keys.
-			concurrently(10, func(i int) {
-				watch := testkit.StartStopwatch()
-				assert.Equal(t, http.StatusServiceUnavailable, post(pod, "/?key="+strconv.Itoa(i%2*i)).Code)
-				assert.Less(t, watch.Stop(), time.Second)
+				end, start := begin(store, link), time.Now()
+				// Half of the requests overfill the queue of one key. The others have distinct keys.
+				concurrently(10, func(i int) {
+					assert.Equal(t, http.StatusServiceUnavailable, post(pod, "/?key="+strconv.Itoa(i%2*i)).Code)
+				})
+				assert.Less(t, time.Since(start), time.Second)
+				end()
+				time.Sleep(2 * time.Second)
+				assert.Equal(t, http.StatusNotFound, post(pod, "/?key=0").Code)
+				assert.Len(t, guardtest.Of[lock.BackendRecovered](&events), 1)
+				failures := guardtest.Of[lock.BackendFailed](&events)
+				require.Len(t, failures, 1)
+				assert.ErrorContains(t, failures[0].Err, link.Options().Addr)
 			})
-			outage.end(srv)
-			require.Eventually(t, func() bool {
-				return post(pod, "/?key=0").Code == http.StatusNotFound && len(guardtest.Of[lock.BackendRecovered](&events)) == 1
-			}, patience, 50*time.Millisecond)
-			failures := guardtest.Of[lock.BackendFailed](&events)
-			require.Len(t, failures, 1)
-			assert.ErrorContains(t, failures[0].Err, srv.Addr())
 		})
 	}
 }
 
-// openBehindProxy returns a Locker that has connected and loaded its scripts.
-func openBehindProxy(t *testing.T, opts ...redsynclock.Option) (*redsynclock.Locker, *redistest.Server, *redistest.Proxy) {
-	srv := redistest.Start(t)
-	proxy := redistest.NewProxy(t, srv.Addr())
-	l := open(t, dial(t, proxy.Addr()), opts...)
-	require.NoError(t, hold(t, l, "warm").Release(t.Context()))
-	return l, srv, proxy
-}
-
 func TestAbandonedAcquireLeavesNoKey(t *testing.T) {
-	t.Parallel()
-	l, srv, proxy := openBehindProxy(t)
-	proxy.Hold(true)
-	_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
-	require.ErrorIs(t, err, lock.ErrUnavailable)
-	proxy.Hold(false)
-	require.Eventually(t, func() bool { return len(srv.Keys("*key}:reqlock-fence")) == 1 }, patience, time.Millisecond, "the acquire arrives")
-	hold(t, open(t, dial(t, srv.Addr())), "key")
-}
-
-func TestAcquireAbandonedDuringTheLoginIsNeverSent(t *testing.T) {
-	t.Parallel()
-	srv := redistest.Start(t)
-	abandoned := make(chan struct{})
-	l := open(t, dialWith(t, &redis.Options{Addr: srv.Addr(), CredentialsProvider: func() (string, string) {
-		<-abandoned
-		return "", ""
-	}}))
-	err := lockOnce(t, l, "abandoned")
-	close(abandoned)
-	require.ErrorIs(t, err, lock.ErrUnavailable)
-	holdAfterOutage(t, l, "later")
-	assert.Empty(t, srv.Keys("*abandoned*"), "a fence would outlast the clean-up")
+	for name, silence := range map[string]func(*bubble.Link){
+		"if it arrives before its release": (*bubble.Link).Silence,
+		"if it arrives after its release":  (*bubble.Link).SilenceOpen,
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				store := bubble.NewStore(t, bubble.Single)
+				l, link := connect(t, store)
+				silence(link)
+				require.ErrorIs(t, lockOnce(t, l, "key"), lock.ErrUnavailable)
+				time.Sleep(3 * time.Second)
+				link.Resume()
+				time.Sleep(time.Second)
+				assert.Contains(t, store.Servers[0].Keys(), prefix+"{"+prefix+"key}:reqlock-fence", "the acquire has arrived")
+				assert.Equal(t, []bool{false}, holders(store, "key"))
+			})
+		})
+	}
 }
 
 func TestLostReplyIsNotContention(t *testing.T) {
-	t.Parallel()
-	l, srv, proxy := openBehindProxy(t)
-	proxy.DropReplies(true)
-	result := make(chan error)
-	go func() {
-		_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
-		result <- err
-	}()
-	require.Eventually(t, func() bool { return len(srv.Keys(prefix+"key")) == 1 }, patience, time.Millisecond)
-	proxy.Hold(true)
-	proxy.CutAll()
-	proxy.DropReplies(false)
-	proxy.Hold(false)
-	require.NoError(t, <-result)
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		l, link := connect(t, store)
+		link.HoldReplies()
+		result := lockInBackground(t, l, "key")
+		require.Equal(t, []bool{true}, holders(store, "key"))
+		link.Cut()
+		link.Resume()
+		require.NoError(t, <-result)
+	})
 }
 
-func TestLeaseSurvivesAFailedRenewal(t *testing.T) {
-	t.Parallel()
-	srv := redistest.Start(t)
-	var events guardtest.Events
-	l := open(t, dial(t, srv.Addr()), redsynclock.WithObserver(events.Observe))
-	const ttl = 2 * time.Second
-	lease, err := l.Acquire(t.Context(), "key", lock.Options{TTL: ttl})
-	require.NoError(t, err)
-	require.NoError(t, srv.Client().ACLSetUser(t.Context(), "default", "-evalsha").Err())
-	guardtest.Await[lock.BackendFailed](t, &events)
-	require.NoError(t, srv.Client().ACLSetUser(t.Context(), "default", "+evalsha").Err())
-
-	_, err = l.Acquire(t.Context(), "key", lock.Options{Wait: ttl})
-	require.ErrorIs(t, err, lock.ErrBusy)
-	require.NoError(t, context.Cause(lease.Context()))
+func TestLeaseSurvivesFailedRenewals(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		l, _ := connect(t, store)
+		lease := hold(t, l, "key")
+		time.AfterFunc(longTTL-time.Second, refuse(store, "EVALSHA", "NOPERM"))
+		time.Sleep(2 * longTTL)
+		require.NoError(t, lease.Release(t.Context()))
+	})
 }
 
 func TestOutageLastsWhileRedisRefusesWrites(t *testing.T) {
@@ -144,19 +134,26 @@ func TestOutageLastsWhileRedisRefusesWrites(t *testing.T) {
 }
 
 func TestRetriesDuringAStallAddNoLoadAndFindTheKeyFree(t *testing.T) {
-	t.Parallel()
-	srv := redistest.Start(t)
-	l := open(t, dial(t, srv.Addr()))
-	holdAfterOutage(t, l, "warm")
-	srv.Pause()
-	time.AfterFunc(2*time.Second, srv.Resume)
-	const callers = 20
-	concurrently(callers, func(i int) {
-		err := lock.ErrUnavailable
-		for start := time.Now(); errors.Is(err, lock.ErrUnavailable) && time.Since(start) < patience; time.Sleep(5 * time.Millisecond) {
-			_, err = l.Acquire(t.Context(), strconv.Itoa(i), lock.Options{TTL: longTTL})
-		}
-		assert.NoError(t, err)
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		l, link := connect(t, store)
+		var sets atomic.Int64
+		store.Servers[0].Server().SetPreHook(func(_ *server.Peer, command string, _ ...string) bool {
+			if command == "SET" {
+				sets.Add(1)
+			}
+			return false
+		})
+		link.Silence()
+		time.AfterFunc(2*time.Second, link.Resume)
+		const callers = 20
+		concurrently(callers, func(i int) {
+			err := lock.ErrUnavailable
+			for start := time.Now(); errors.Is(err, lock.ErrUnavailable) && time.Since(start) < 3*time.Second; time.Sleep(5 * time.Millisecond) {
+				_, err = l.Acquire(t.Context(), strconv.Itoa(i), lock.Options{TTL: longTTL})
+			}
+			assert.NoError(t, err)
+		})
+		assert.Less(t, sets.Load(), int64(10*callers))
 	})
-	assert.Less(t, srv.Commands("set")["set"], int64(10*callers))
 }

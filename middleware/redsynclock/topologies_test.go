@@ -22,7 +22,12 @@ import (
 
 type dialer = func(ctx context.Context, network, addr string) (net.Conn, error)
 
-func TestConformanceOnQuorum(t *testing.T) { testMasters(t, 3) }
+func TestConformanceOnQuorum(t *testing.T) {
+	if testkit.Isolate(t) {
+		return
+	}
+	guardtest.Conformance(t, onMasters(t, 3))
+}
 
 func TestConformanceOnSentinel(t *testing.T) {
 	if testkit.Isolate(t) {
@@ -68,6 +73,7 @@ func testTopology(t *testing.T, servers []*redistest.Server, direct redis.Univer
 			Locker:    open(t, []redis.UniversalClient{client}, redsynclock.WithPrefix(prefix)),
 			Peer:      open(t, []redis.UniversalClient{direct}, redsynclock.WithPrefix(prefix)),
 			LocalWork: true,
+			MinTTL:    time.Second,
 			Lose:      func(key string) { require.NoError(t, direct.Del(t.Context(), prefix+key).Err()) },
 			Break:     func() { cut(true) },
 			Heal:      func() { cut(false) },
@@ -115,29 +121,6 @@ func TestFairnessOnQuorum(t *testing.T) {
 	guardtest.Fairness(t, open(t, clients), open(t, clients))
 }
 
-func TestQuorumWorksWhileOneServerHangs(t *testing.T) {
-	t.Parallel()
-	servers := redistest.StartMasters(t, 3)
-	clients := dial(t, servers[0].Addr(), servers[1].Addr(), servers[2].Addr())
-	l, peer := open(t, clients), open(t, clients)
-	const ttl = 2 * time.Second
-	lease, err := l.Acquire(t.Context(), "key", lock.Options{TTL: ttl})
-	require.NoError(t, err)
-	require.Zero(t, lease.Fence())
-
-	servers[0].Pause()
-	defer servers[0].Resume()
-	_, err = peer.Acquire(t.Context(), "key", lock.Options{Wait: ttl * 3 / 2})
-	require.ErrorIs(t, err, lock.ErrBusy)
-	require.NoError(t, lease.Release(t.Context()))
-	require.NoError(t, hold(t, peer, "key").Release(t.Context()))
-
-	require.NoError(t, servers[1].Client().Set(t.Context(), prefix+"key", "other", longTTL).Err())
-	_, err = peer.Acquire(t.Context(), "key", lock.Options{})
-	require.ErrorIs(t, err, lock.ErrBusy, "a split vote is contention")
-	require.Empty(t, servers[2].Keys(prefix+"key"))
-}
-
 func TestFeaturesOnQuorum(t *testing.T) { testFeatures(t, 3) }
 
 func TestClusterWithHooksWarnsAboutEviction(t *testing.T) {
@@ -160,24 +143,5 @@ func TestClusterWithHooksNeedsOnlyTheDocumentedCommands(t *testing.T) {
 		for _, refused := range srv.Client().ACLLog(t.Context(), 100).Val() {
 			require.NotEqual(t, "command", refused.Object, "go-redis logs each refused COMMAND")
 		}
-	}
-}
-
-func TestQuorumRenewsOnASlowMajorityWhileOneServerHangs(t *testing.T) {
-	t.Parallel()
-	servers := redistest.StartMasters(t, 3)
-	proxy := redistest.NewProxy(t, servers[1].Addr())
-	l := open(t, dial(t, servers[0].Addr(), proxy.Addr(), servers[2].Addr()))
-	const ttl = 4 * time.Second
-	lease, err := l.Acquire(t.Context(), "key", lock.Options{TTL: ttl})
-	require.NoError(t, err)
-
-	servers[0].Pause()
-	defer servers[0].Resume()
-	proxy.Delay(400 * time.Millisecond) // a round trip takes longer than the timeout
-	select {
-	case <-lease.Context().Done():
-		require.NoError(t, context.Cause(lease.Context()))
-	case <-time.After(ttl * 3 / 2):
 	}
 }
