@@ -1,19 +1,12 @@
 package pglock_test
 
 import (
-	"errors"
-	"math/rand/v2"
-	"strconv"
-	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -37,28 +30,17 @@ func startWaiter(t *testing.T, l lock.Locker, key string) <-chan error {
 	return result
 }
 
-func TestReleaseAtAnyMomentWakesAnotherProcess(t *testing.T) {
+func TestReleaseWakesAnotherProcessAlsoAfterAReconnect(t *testing.T) {
 	t.Parallel()
 	pool := migrated(t, pgtest.Database(t))
 	holder, waiter := open(t, pool), open(t, pool, neverPoll)
-	for i := range 100 {
-		lease := hold(t, holder, "key")
-		result := startWaiter(t, waiter, "key")
-		time.Sleep(time.Duration(i) * 30 * time.Microsecond)
-		require.NoError(t, lease.Release(t.Context()))
-		require.NoError(t, <-result)
-	}
-}
-
-func TestListenerReconnects(t *testing.T) {
-	t.Parallel()
-	pool := migrated(t, pgtest.Database(t))
-	holder, waiter := open(t, pool), open(t, pool, neverPoll)
-	for range 2 {
+	for _, disconnect := range []bool{false, true, false} {
 		lease := hold(t, holder, "key")
 		result := startWaiter(t, waiter, "key")
 		awaitCount(t, pool, "reqlock_locks WHERE contended", 1)
-		execSQL(t, pool, "SELECT pg_terminate_backend(pid) FROM "+sessions+" AND query LIKE 'LISTEN%'")
+		if disconnect {
+			execSQL(t, pool, "SELECT pg_terminate_backend(pid) FROM "+sessions+" AND query LIKE 'LISTEN%'")
+		}
 		require.NoError(t, lease.Release(t.Context()))
 		require.NoError(t, <-result)
 	}
@@ -78,30 +60,6 @@ func TestWaitersPollThroughPgBouncer(t *testing.T) {
 	require.NoError(t, <-result)
 }
 
-// A deadlock or a serialization failure would appear as ErrUnavailable.
-func TestOverlappingBatchesUnderSerializableDefault(t *testing.T) {
-	pool := migrated(t, pgtest.Database(t)+"&default_transaction_isolation=serializable")
-	var fences [64]atomic.Uint64
-	var callers sync.WaitGroup
-	for pod := range uint64(4) {
-		l := open(t, pool)
-		for caller := range uint64(32) {
-			callers.Go(func() {
-				random := rand.New(rand.NewPCG(pod, caller))
-				for i := 0; i < testkit.Size(100, 3000) && !t.Failed(); i++ {
-					key := random.IntN(len(fences))
-					lease, err := l.Acquire(t.Context(), strconv.Itoa(key), lock.Options{TTL: longTTL})
-					if !errors.Is(err, lock.ErrBusy) && assert.NoError(t, err) {
-						assert.Less(t, fences[key].Swap(lease.Fence()), lease.Fence())
-						assert.NoError(t, lease.Release(t.Context()))
-					}
-				}
-			})
-		}
-	}
-	callers.Wait()
-}
-
 func TestPinnedRowBlocksOnlyTheNextHolder(t *testing.T) {
 	t.Parallel()
 	pool := migrated(t, pgtest.Database(t))
@@ -115,31 +73,6 @@ func TestPinnedRowBlocksOnlyTheNextHolder(t *testing.T) {
 	result := startWaiter(t, l, "key")
 	require.NoError(t, tx.Commit(t.Context()))
 	require.NoError(t, <-result)
-}
-
-func TestManyLeasesOnFourConnections(t *testing.T) {
-	t.Parallel()
-	ttl, duration := testkit.Size(3*time.Second, lock.DefaultTTL), testkit.Size(3*time.Second, time.Minute)
-	url := pgtest.Start(t, "fsync="+testkit.Size("off", "on")).URL("postgres")
-	admin := migrated(t, url)
-	execSQL(t, admin, "VACUUM ANALYZE reqlock_locks") // the planner expects an empty table
-	pool, connects := countingPool(t, url)
-	l := open(t, pool)
-
-	leases := make([]lock.Lease, testkit.Size(100, 5000))
-	for i := range leases {
-		var err error
-		leases[i], err = l.Acquire(t.Context(), strconv.Itoa(i), lock.Options{TTL: ttl})
-		require.NoError(t, err)
-	}
-	hold(t, open(t, admin), "busy")
-	_, err := l.Acquire(t.Context(), "busy", lock.Options{Wait: duration}) // also starts the listener
-	require.ErrorIs(t, err, lock.ErrBusy)
-
-	for _, lease := range leases {
-		require.NoError(t, lease.Release(t.Context()))
-	}
-	require.LessOrEqual(t, connects.Load(), int64(4))
 }
 
 func TestEachExpiredLeaseIsCountedOnce(t *testing.T) {

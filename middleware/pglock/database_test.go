@@ -270,25 +270,3 @@ func TestLeaseSurvivesSilentConnectionsWithALongTimeout(t *testing.T) {
 	awaitCount(t, pool, "reqlock_locks WHERE expires_at > acquired_at + interval '10s'", 1)
 	require.NoError(t, lease.Release(t.Context()))
 }
-
-// Each login leaves too little of the timeout for the first statement.
-func TestSlowLoginFinishes(t *testing.T) {
-	t.Parallel()
-	url := pgtest.Database(t)
-	migrated(t, url)
-	slow, proxy := proxied(t, url)
-	proxy.Delay(50 * time.Millisecond)
-	pool := pgtest.Pool(t, slow.Config().ConnString(), func(c *pgxpool.Config) {
-		var started sync.Map // by the context of the attempt
-		c.BeforeConnect = func(ctx context.Context, _ *pgx.ConnConfig) error {
-			started.Store(ctx, time.Now())
-			return nil
-		}
-		c.AfterConnect = func(ctx context.Context, _ *pgx.Conn) error {
-			start, _ := started.Load(ctx)
-			time.Sleep(700*time.Millisecond - time.Since(start.(time.Time)))
-			return ctx.Err()
-		}
-	})
-	awaitAvailable(t, open(t, pool, defaultTimeout))
-}

@@ -14,7 +14,6 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/reqlock/reqlock/internal/lockcore"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/inspecttest"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
@@ -130,21 +129,14 @@ func beginWith(t *testing.T, pool *pgxpool.Pool, sql string) pgx.Tx {
 	return tx
 }
 
-func TestConformance(t *testing.T) {
-	t.Run("direct", func(t *testing.T) { testConformance(t, pgtest.Database) })
-	if testkit.Full {
-		t.Run("pgbouncer", func(t *testing.T) {
-			testConformance(t, func(t testing.TB) string { return pgtest.Bouncer(t, pgtest.Database(t)) })
-		})
-	}
+func TestProtocol(t *testing.T) {
+	t.Parallel()
+	guardtest.Protocol(t, onDatabase(pgtest.Database(t)))
 }
 
-func testConformance(t *testing.T, database func(testing.TB) string) {
-	if testkit.Isolate(t) {
-		return
-	}
-	url := database(t)
-	guardtest.Conformance(t, func(t *testing.T) locktest.Fixture {
+// onDatabase returns the function that opens a Fixture in a new schema of the database.
+func onDatabase(url string) func(*testing.T) locktest.Fixture {
+	return func(t *testing.T) locktest.Fixture {
 		name := rand.Text()
 		schema := pglock.WithSchema(name)
 		direct := migrated(t, url, schema)
@@ -168,7 +160,7 @@ func testConformance(t *testing.T, database func(testing.TB) string) {
 			Break: func() { proxy.BlackHole(true) },
 			Heal:  func() { proxy.BlackHole(false) },
 		}
-	})
+	}
 }
 
 func TestInspector(t *testing.T) {

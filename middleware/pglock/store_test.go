@@ -31,10 +31,12 @@ func openStore(t testing.TB, pool *pgxpool.Pool, opts ...pglock.Option) *pglock.
 }
 
 func TestStoreConformance(t *testing.T) {
+	t.Parallel()
 	db := pgtest.Database(t)
 	schema := pglock.WithSchema(`My "100%" schema`)
 	migrated(t, db, schema)
 	run := func(t *testing.T, url string) {
+		t.Parallel()
 		store := openStore(t, pgtest.Pool(t, url), schema)
 		recordstest.Run(t, func(*testing.T) records.Store { return store })
 	}
@@ -44,6 +46,7 @@ func TestStoreConformance(t *testing.T) {
 }
 
 func TestStoreExplainsWrongSetup(t *testing.T) {
+	t.Parallel()
 	_, err := pglock.NewStore(nil)
 	require.ErrorContains(t, err, "the pool is nil")
 	_, err = openStore(t, pgtest.Pool(t, pgtest.Database(t))).Get(t.Context(), testRecord)
@@ -52,6 +55,7 @@ func TestStoreExplainsWrongSetup(t *testing.T) {
 }
 
 func TestStoreDropsClaimAfterOutage(t *testing.T) {
+	t.Parallel()
 	db := pgtest.Database(t)
 	direct := migrated(t, db)
 	pool, proxy := proxied(t, db)

@@ -98,6 +98,7 @@ func requireReplay(t *testing.T, w *httptest.ResponseRecorder) {
 }
 
 func TestSavedResponseEqualsItsReplay(t *testing.T) {
+	t.Parallel()
 	pod := newTxPod(t, pgtest.Bouncer(t, pgtest.Database(t)))
 	requireEqualReplay := func(t *testing.T, status int, handler http.HandlerFunc, opts ...middleware.Option) {
 		first, second := pod.serve(t, "a", handler, opts...), pod.serve(t, "a", handler, opts...)
@@ -155,6 +156,7 @@ func TestSavedResponseEqualsItsReplay(t *testing.T) {
 }
 
 func TestOnlyTheCommitDecidesWhetherARetryRuns(t *testing.T) {
+	t.Parallel()
 	pod := newTxPod(t, pgtest.Database(t))
 	ends := map[string]func(*testing.T, pgx.Tx){
 		"commit":   func(t *testing.T, tx pgx.Tx) { require.NoError(t, tx.Commit(t.Context())) },
@@ -234,6 +236,7 @@ func TestOnlyTheCommitDecidesWhetherARetryRuns(t *testing.T) {
 }
 
 func TestTransactionalRoute(t *testing.T) {
+	t.Parallel()
 	pod := newTxPod(t, pgtest.Database(t)+"&pool_max_conns=1")
 	t.Run("runs every request without an Idempotency-Key", func(t *testing.T) {
 		pod.pay(t, "")
@@ -272,6 +275,7 @@ func TestTransactionalRoute(t *testing.T) {
 }
 
 func TestFailedSaveRollsBack(t *testing.T) {
+	t.Parallel()
 	pod := newTxPod(t, pgtest.Database(t))
 	unclaimed, otherStore := pod, pod
 	unclaimed.locks = lock.Open
@@ -317,6 +321,7 @@ func BenchmarkPayment(b *testing.B) {
 }
 
 func TestRejectionAfterARolledBackSaveIsRecorded(t *testing.T) {
+	t.Parallel()
 	pod := newTxPod(t, pgtest.Database(t))
 	rounds := map[string]func(*testing.T, *http.Request, pgx.Tx){
 		"Save fails": func(t *testing.T, r *http.Request, tx pgx.Tx) {
@@ -342,6 +347,7 @@ func TestRejectionAfterARolledBackSaveIsRecorded(t *testing.T) {
 }
 
 func TestSuccessWithoutSaveIsReported(t *testing.T) {
+	t.Parallel()
 	pod := newTxPod(t, pgtest.Database(t))
 	var seen guardtest.Events
 	observed := middleware.WithObserver(seen.Observe)

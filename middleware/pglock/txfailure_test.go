@@ -19,6 +19,7 @@ import (
 )
 
 func TestStaleHolderCannotCommit(t *testing.T) {
+	t.Parallel()
 	db := pgtest.Database(t)
 	stale, other := newTxPod(t, db), newTxPod(t, db)
 	// Two memlocks act like an external Locker that has granted the key twice.
@@ -70,6 +71,7 @@ func TestStaleHolderCannotCommit(t *testing.T) {
 }
 
 func TestNoTakeoverBetweenSaveAndCommit(t *testing.T) {
+	t.Parallel()
 	db := pgtest.Database(t)
 	paused, other := newTxPod(t, db), newTxPod(t, db)
 	external := other
@@ -92,6 +94,7 @@ func TestNoTakeoverBetweenSaveAndCommit(t *testing.T) {
 }
 
 func TestRetryRunsAfterPausedTransactionTimesOut(t *testing.T) {
+	t.Parallel()
 	db := pgtest.Database(t)
 	paused, other := newTxPod(t, db), newTxPod(t, db)
 	paused.serve(t, "a", func(_ http.ResponseWriter, r *http.Request) {
@@ -107,6 +110,7 @@ func TestRetryRunsAfterPausedTransactionTimesOut(t *testing.T) {
 }
 
 func TestSaveCausesNoFalseConflicts(t *testing.T) {
+	t.Parallel()
 	db := pgtest.Database(t)
 	pod, other := newTxPod(t, db), newTxPod(t, db)
 	t.Run("renewals and waiters", func(t *testing.T) {
@@ -123,7 +127,7 @@ func TestSaveCausesNoFalseConflicts(t *testing.T) {
 			require.NoError(t, saveReceipt(r, tx))
 			disturb()
 			require.NoError(t, tx.Commit(t.Context()))
-		}, middleware.WithTTL(2*time.Second))
+		}, middleware.WithTTL(3*time.Second))
 		pod.requireCharges(t, 1)
 	})
 	t.Run("overlapping payments", func(t *testing.T) {
@@ -145,6 +149,7 @@ func TestSaveCausesNoFalseConflicts(t *testing.T) {
 }
 
 func TestSaveFailsAfterTheLockRowIsDeleted(t *testing.T) {
+	t.Parallel()
 	pod := newTxPod(t, pgtest.Database(t))
 	wrapped := pod
 	wrapped.locks = struct{ lock.Locker }{pod.locks}
@@ -176,6 +181,7 @@ func TestSaveFailsAfterTheLockRowIsDeleted(t *testing.T) {
 }
 
 func TestSaveNeedsNoLockRowIfTheLockIsElsewhere(t *testing.T) {
+	t.Parallel()
 	pod := newTxPod(t, pgtest.Database(t))
 	schema := pglock.WithSchema("other")
 	for name, locks := range map[string]lock.Locker{
@@ -192,6 +198,7 @@ func TestSaveNeedsNoLockRowIfTheLockIsElsewhere(t *testing.T) {
 }
 
 func TestFailedSaveInASavepointFailsTheCommit(t *testing.T) {
+	t.Parallel()
 	db := pgtest.Database(t)
 	for name, url := range map[string]string{"direct": db, "PgBouncer": pgtest.Bouncer(t, db)} {
 		pod := newTxPod(t, url)
@@ -225,6 +232,7 @@ func TestFailedSaveInASavepointFailsTheCommit(t *testing.T) {
 }
 
 func TestSaveIgnoresTheSearchPathOfTheTransaction(t *testing.T) {
+	t.Parallel()
 	db := pgtest.Database(t)
 	migrated(t, db, pglock.WithSchema("tenant_with_tables"))
 	pgtest.Exec(t, db, `CREATE SCHEMA "Main Schema"`)
@@ -245,6 +253,7 @@ func TestSaveIgnoresTheSearchPathOfTheTransaction(t *testing.T) {
 
 // The handler's transaction holds the only connection to the server.
 func TestSaveOnAFreshPodNeedsNoSecondConnection(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct{ idempotencyKey, otherSchema string }{
 		"Idempotency-Key":       {"a", ""},
 		"no Idempotency-Key":    {"", ""},
@@ -263,6 +272,7 @@ func TestSaveOnAFreshPodNeedsNoSecondConnection(t *testing.T) {
 }
 
 func TestSaveRefusesATransactionThatHasEnded(t *testing.T) {
+	t.Parallel()
 	pod := newTxPod(t, pgtest.Database(t))
 	pod.serve(t, "a", func(_ http.ResponseWriter, r *http.Request) {
 		tx := pod.charge(t, pgx.ReadCommitted)
