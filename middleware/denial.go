@@ -176,6 +176,7 @@ func (r Reason) final() bool {
 //   - With status 409, 429 or 503: Retry-After in seconds, rounded up, and Retry-After-Ms.
 //   - With [Interrupted], [OutcomeUnknown], [CutShort], [ResponseTooLarge] or
 //     [InsufficientQuota]: X-Should-Retry: false, which OpenAI's SDKs obey.
+//   - After a quota has charged one model call and rejected another: X-Should-Retry: false.
 //   - With [RateLimited] or InsufficientQuota: the headers of package quota.
 type DenyFunc func(http.ResponseWriter, *http.Request, Denial)
 

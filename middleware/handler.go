@@ -2,6 +2,7 @@ package middleware
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"net/http"
 
@@ -46,7 +47,11 @@ func (req *request) runHandler() outcome {
 	req.cause = endCause(ctx, req.next, !sent.Written() && respwriter.RouterMayRespond(w))
 	if err := respwriter.RejectionFrom(ctx).Err(); err != nil && ctx.Err() == nil && !sent.Written() {
 		req.cause = ErrFailed // like a server error, the denial is not recorded
-		return outcome{ran: true, denial: base.Ptr(req.denialFor(err)), encoding: encoding}
+		return outcome{ran: true, denial: base.Ptr(req.denialAfterRejection(ctx, err)), encoding: encoding}
+	}
+	if err := rejectionToAbort(ctx); err != nil && sent.Status() == http.StatusOK && partial(w, req.r, sent) {
+		req.cause = fmt.Errorf("%w: %w", ErrRunFailed, err) // as if the handler had aborted
+		return outcome{ran: true, partial: true, denial: base.Ptr(req.denialFor(err))}
 	}
 	reason, hasReaders := reasonFor(req.cause), req.claim != nil || req.run != nil
 	if reason != "" || (hasReaders && req.cause != nil) {
@@ -62,28 +67,6 @@ func (req *request) runHandler() outcome {
 func (req *request) endResponse(out *outcome) {
 	defer req.stream.finish(req.ctx, req.cause, out) // even if settle panics
 	req.settle()
-}
-
-// reportRejectionInStream adds an error event to a stream that has ended early, after a quota
-// rejected one of the handler's model calls. ctx and w belong to the handler.
-func (req *request) reportRejectionInStream(ctx context.Context, w http.ResponseWriter) {
-	rejection := respwriter.RejectionFrom(ctx)
-	if rejection.Err() == nil || ctx.Err() != nil {
-		return
-	}
-	tap := modelapi.TapFrom(ctx)
-	stream := tap.Peek()
-	finished := stream.Answered // the answer had ended before the rejection
-	if rejection.Continued() {
-		finished = stream.Complete && !tap.InEvent()
-	}
-	if !finished && tap.Format().AcceptsEvents() {
-		if tap.InEvent() { // for example, the text of a late http.Error
-			_, _ = w.Write([]byte("\n\n")) // An error means that the client is gone.
-		}
-		req.guard.writeErrorEvent(w, req.view(req.r.Context()), tap.Format(), req.denialFor(rejection.Err()))
-		rejection.Set(nil) // an outer guard must not repeat the event
-	}
 }
 
 // announce sets the role header, and counts a handler that runs on the fallback.

@@ -19,6 +19,7 @@ type envelope struct {
 	hasResource bool  // the member "name" is the name of a resource in Google's APIs
 	hasCode     bool
 	namedError  bool  // the name of the server-sent event is "error"
+	keepAlive   bool  // the event only keeps the connection open
 	text        int64 // bytes in the members that are known to hold text
 	longest     int64 // bytes in the longest other string; only set while the API is unknown
 }
@@ -74,6 +75,7 @@ type decoder struct {
 	envelope        envelope
 	readers         []eventReader // one for each element of apis, or only the reader of the recognised API
 	events          int64
+	onMessage       func() // called for each event except a keep-alive; can be nil
 	isCount         bool
 	isOperation     bool
 	startsWithError bool
@@ -146,7 +148,23 @@ func (d *decoder) applyEvent(streamed bool) {
 	d.isCount = d.events == 0 && d.envelope.hasCount
 	d.isOperation = d.events == 0 && d.envelope.hasResource
 	d.events++
+	d.noteMessage(d.envelope.keepAlive || isKeepAlive(d.envelope.eventType))
 	d.resetEvent()
+}
+
+func (d *decoder) noteMessage(keepAlive bool) {
+	if d.onMessage != nil && !keepAlive {
+		d.onMessage()
+	}
+}
+
+// isKeepAlive reports whether word is a usual name, type or text of a keep-alive event.
+func isKeepAlive(word []byte) bool {
+	switch string(word) {
+	case "ping", "heartbeat", "keepalive", "keep-alive", "keep_alive":
+		return true
+	}
+	return false
 }
 
 func (d *decoder) recognise() bool {
@@ -172,6 +190,7 @@ func (d *decoder) applyUnknown() {
 // it proves nothing.
 func (d *decoder) applyDone() {
 	d.done = d.done || d.endsWithDone()
+	d.noteMessage(false)
 }
 
 func (d *decoder) endsWithDone() bool { return d.api == nil || d.api.endsWithDone }

@@ -16,8 +16,8 @@ type Stream struct {
 	decoder   decoder
 	head      [16]byte // start of the current event's data, without leading whitespace
 	headLen   int
-	dataLen   int64                // size of the current event's data
-	name      [len(" error ")]byte // start of the current event's name
+	dataLen   int64    // size of the current event's data
+	name      [16]byte // start of the current event's name
 	nameLen   int
 	hasEvents bool
 }
@@ -85,13 +85,15 @@ func (s *Stream) inObject() bool { return s.headLen > 0 && s.head[0] == '{' }
 func (s *Stream) endEvent() bool {
 	d := &s.decoder
 	head, isObject, size := s.head[:s.headLen], s.inObject(), s.dataLen
-	namedError := string(bytes.TrimSpace(s.name[:s.nameLen])) == "error"
+	name := bytes.TrimSpace(s.name[:s.nameLen])
+	namedError, keepAlive := string(name) == "error", isKeepAlive(name)
 	s.hasEvents = s.hasEvents || size > 0 || s.nameLen > 0
 	s.headLen, s.dataLen, s.nameLen, d.usageOnly = 0, 0, 0, false
 	valid := isObject && s.scanner.End() == nil
 	switch {
 	case valid:
 	case len(head) == 0 && !namedError:
+		d.noteMessage(keepAlive || len(name) == 0)
 		return false
 	case string(bytes.TrimRight(head, whitespace)) == "[DONE]":
 		d.applyDone()
@@ -99,8 +101,9 @@ func (s *Stream) endEvent() bool {
 	default: // Other data counts as an event without members.
 		d.resetEvent()
 		d.envelope.text = size
+		keepAlive = keepAlive || (len(name) == 0 && isKeepAlive(head))
 	}
-	d.envelope.namedError = namedError
+	d.envelope.namedError, d.envelope.keepAlive = namedError, keepAlive
 	d.applyEvent(true)
 	return valid
 }

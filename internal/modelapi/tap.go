@@ -33,8 +33,9 @@ type Tap struct {
 	out           *respwriter.Writer
 	mode          Mode
 	outerEncoding []string
-	fromModel     bool // set by ExpectModel
-	unbuffered    bool // set by DisableProxyBuffering
+	fromModel     bool   // set by ExpectModel
+	unbuffered    bool   // set by DisableProxyBuffering
+	onMessage     func() // set by OnMessage
 
 	status  int // 0 until the header is final
 	format  Format
@@ -81,6 +82,13 @@ func (t *Tap) ExpectModel() { t.fromModel = true }
 // DisableProxyBuffering adds "X-Accel-Buffering: no" to an event stream that lacks this header.
 // Otherwise nginx delays the events.
 func (t *Tap) DisableProxyBuffering() { t.unbuffered = true }
+
+// OnMessage makes t call f for each event or JSON line of a stream, except for comments and
+// keep-alive events. Call it before the handler runs.
+func (t *Tap) OnMessage(f func()) { t.onMessage = f }
+
+// ReadsStream reports whether t reads a stream of events or JSON lines.
+func (t *Tap) ReadsStream() bool { return t.streamDecoder() != nil }
 
 // InUse reports whether a feature has called Wrap. OnFinal does not count.
 func (t *Tap) InUse() bool { return t.out != nil && t.mode != ReadStreams }
@@ -220,6 +228,9 @@ func (t *Tap) chooseReader() {
 	}
 	t.reader = newBodyReader(t.format)
 	t.stream, _ = t.reader.(*Stream)
+	if d := t.streamDecoder(); d != nil {
+		d.onMessage = t.onMessage
+	}
 	if t.stream != nil && t.mode == HideUsage && t.Header().Get("Content-Length") == "" {
 		t.relay = &Relay{Stream: t.stream, HideUsage: true, dst: t.ResponseWriter}
 	}

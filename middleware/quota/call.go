@@ -20,10 +20,11 @@ import (
 
 // A call is one model call of [Transport], from its reservation to its charge.
 type call struct {
-	ctx     context.Context
-	request modelapi.Request
-	payers  []payer
-	settled sync.Once
+	ctx       context.Context
+	request   modelapi.Request
+	payers    []payer
+	rejection *respwriter.Rejection // the handler's Rejection, or nil
+	settled   sync.Once
 
 	source      io.Reader // body of the provider's response
 	closeSource func() error
@@ -81,6 +82,7 @@ func (c *call) reserve(innermost *Reservation, out *outgoing) error {
 				return err
 			}
 			c.payers = append(c.payers, payer{owner, reserved})
+			c.rejection.AddCharges(1)
 		}
 	}
 	return nil
@@ -166,7 +168,13 @@ func (b *sentBody) Read(p []byte) (int, error) {
 	return b.ReadCloser.Read(p)
 }
 
-func (c *call) cancel() { c.settle(func(*Reservation) *bill { return nil }) }
+// cancel ends a call that the provider has not run.
+func (c *call) cancel() {
+	c.settle(func(*Reservation) *bill {
+		c.rejection.AddCharges(-1)
+		return nil
+	})
+}
 
 // settle ends each reservation with the result of charge. Only the first call has an effect, and
 // later calls wait for it.

@@ -95,6 +95,7 @@ func (r *Reservation) Add(model string, u Usage) error {
 	if err := checkTokens(u.Input, u.CacheRead, u.CacheWrite, u.Output); err != nil {
 		return err
 	}
+	rejectionOf(r).AddCharges(1)
 	err := r.add(model, u)
 	for outer := r.outer; outer != nil; outer = outer.outer {
 		err = cmp.Or(err, outer.add(model, u))

@@ -153,6 +153,9 @@ func (s *spending) Begin(w http.ResponseWriter, r *http.Request) (http.ResponseW
 	if s.isModel {
 		s.tap.ExpectModel()
 	}
+	if rejection := respwriter.RejectionFrom(ctx); rejection != nil {
+		s.tap.OnMessage(rejection.NoteEvent)
+	}
 	return s.tap.Wrap(w, mode), r
 }
 

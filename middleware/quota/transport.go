@@ -35,7 +35,8 @@ import (
 //
 // If a call does not fit, or its model has no price, the call is not sent. The SDK receives an
 // error response with X-Should-Retry: false. If the handler then fails, the guard replaces the
-// handler's 5xx response with a denial, or adds an error event to its stream.
+// handler's 5xx response with a denial, or adds an error event to its stream. If an earlier call was
+// charged, the denial has X-Should-Retry: false, because a retry would repeat the handler's work.
 //
 // Other requests, such as a list of models, pass unchanged. A model call without a Budget in its
 // context also passes, with a warning. The result is safe for concurrent use.
@@ -100,18 +101,17 @@ func (t *transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if innermost == nil {
 		cmp.Or(guard.From(r.Context()).Problems, &t.problems).ReportInBackground(noBudget, nil)
 	}
-	c := &call{ctx: r.Context(), request: out.content}
-	rejection := rejectionOf(innermost)
+	c := &call{ctx: r.Context(), request: out.content, rejection: rejectionOf(innermost)}
 	if err := c.reserve(innermost, out); err != nil {
 		_ = r.Body.Close()
 		if r.Context().Err() != nil {
 			return nil, r.Context().Err()
 		}
 		denied := asDenial(err)
-		rejection.Set(denied)
+		c.rejection.Set(denied)
 		return rejectCall(r, denied.Denial), nil
 	}
-	rejection.Admit()
+	c.rejection.Admit()
 	if len(c.payers) == 0 {
 		return t.base.RoundTrip(out.Request)
 	}

@@ -2,20 +2,25 @@ package quota_test
 
 import (
 	"context"
+	"io"
 	"net/http"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/gin-gonic/gin"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/quota"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
@@ -136,6 +141,106 @@ func TestAnotherAgentsCallDoesNotHideARejection(t *testing.T) {
 		assert.Contains(t, s.send(set("Idempotency-Key", "k")).Text, `"reason":"insufficient_quota"`, name)
 		assert.NotEqual(t, http.StatusOK, s.send(set("Idempotency-Key", "k")).StatusCode, "%s: the retry", name)
 	}
+}
+
+// eachAdapter runs test with net/http and with gin. serve guards a handler with preset.Chat and b.
+func eachAdapter(t *testing.T, test func(t *testing.T, serve func(b *quota.Budget, h http.HandlerFunc) *site)) {
+	gin.SetMode(gin.TestMode)
+	for name, wrap := range map[string]func(*middleware.Guard, http.HandlerFunc) http.Handler{
+		"http": func(g *middleware.Guard, h http.HandlerFunc) http.Handler { return httplock.Wrap(g)(h) },
+		"gin": func(g *middleware.Guard, h http.HandlerFunc) http.Handler {
+			router := gin.New()
+			router.POST("/", ginlock.Wrap(g), gin.WrapF(h))
+			return router
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			test(t, func(b *quota.Budget, h http.HandlerFunc) *site {
+				g, err := preset.Chat(memlock.New(), preset.ChatConfig{User: keyfuncs.Header("X-User"), Session: keyfuncs.Path}, middleware.WithQuota(b))
+				require.NoError(t, err)
+				return &site{t: t, Server: sitetest.Serve(t, wrap(g, h), false)}
+			})
+		})
+	}
+}
+
+func TestDenialAfterAChargedCallForbidsARetry(t *testing.T) {
+	tokens := quota.Tokens(1000, 25*time.Second) // so that no wait exceeds 59 seconds
+	eachAdapter(t, func(t *testing.T, serve func(*quota.Budget, http.HandlerFunc) *site) {
+		answers, refuses := newProvider(t, said("2")), newProvider(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(529) })
+		for name, tt := range map[string]struct {
+			before      func(context.Context)
+			shouldRetry string
+		}{
+			"no call":      {func(context.Context) {}, ""},
+			"free call":    {func(ctx context.Context) { refuses.call(ctx, streamRequest) }, ""},
+			"charged call": {func(ctx context.Context) { answers.call(ctx, streamRequest) }, "false"},
+			"open call":    {func(ctx context.Context) { _, _ = answers.open(ctx, streamRequest) }, "false"},
+			"added call": {func(ctx context.Context) {
+				reservation, _ := quota.From(ctx)
+				assert.NoError(t, reservation.Add("std", quota.Usage{Input: 1}))
+			}, "false"},
+		} {
+			b := transportBudget(t, memlock.New(), tokens)
+			job := inJob(t, b, tokens)
+			held, err := answers.open(job, modelRequest("std", `"max_tokens":900,`)) // Its reservation makes the rejection temporary.
+			require.NoError(t, err)
+			a := serve(b, func(w http.ResponseWriter, r *http.Request) {
+				tt.before(r.Context())
+				answers.call(r.Context(), modelRequest("std", `"max_tokens":950,`))
+				http.Error(w, "the model failed", http.StatusInternalServerError)
+			}).send(set("Idempotency-Key", "k"))
+			require.NoError(t, held.Body.Close())
+			require.Equal(t, http.StatusTooManyRequests, a.StatusCode, name)
+			assert.Contains(t, a.Text, `"code":"rate_limit_exceeded"`, name)
+			assert.Equal(t, tt.shouldRetry, a.Header.Get("X-Should-Retry"), name)
+			assert.Equal(t, tt.shouldRetry == "false", a.Header.Get("Retry-After") == "60", name)
+		}
+	})
+}
+
+func TestKeepAliveAfterARejectedCallDoesNotFinishAStream(t *testing.T) {
+	const sse, lines, half, halfLine = "text/event-stream", "application/x-ndjson", "data: half\n\n", `{"text":"half"}` + "\n"
+	eachAdapter(t, func(t *testing.T, serve func(*quota.Budget, http.HandlerFunc) *site) {
+		p := newProvider(t, said("2"))
+		for _, tt := range []struct {
+			contentType, before, after string
+			whole                      bool
+		}{
+			{sse, half, ": keep-alive\n\n", false},
+			{sse, half, ": keep-alive\n", false},
+			{sse, half, "\n", false},
+			{sse, half, "retry: 1000\ndata:\n\n", false},
+			{sse, half, "event: ping\ndata: 1750000000\n\n", false},
+			{sse, half, "data: keep-alive\n\n", false},
+			{sse, half, stream(`{"type":"heartbeat"}`), false},
+			{sse, hi + stop, ": keep-alive\n\n", false},
+			{"text/plain", half, ": keep-alive\n\n", false},
+			{lines, halfLine, "", false},
+			{lines, halfLine, "\n", false},
+			{lines, halfLine, `{"type":"ping"}` + "\n", false},
+			{sse, half, "data: the end\n\n: keep-alive\n\n", true},
+			{sse, half, "event: done\n\n", true},
+			{sse, half, "event: done\ndata: {}\n\n", true},
+			{sse, half, done, true},
+			{"text/plain", half, "data: the end\n\n", true},
+			{lines, halfLine, `{"done":true}` + "\n", true},
+			{lines, `{"model":"m","response":"hi","done":true}` + "\n", "", true},
+			{"application/json", halfLine, "", true},
+		} {
+			s := serve(transportBudget(t, memlock.New(), quota.Cost(155, month)), func(w http.ResponseWriter, r *http.Request) {
+				writes(tt.contentType, tt.before)(w, r)
+				w.(http.Flusher).Flush()
+				p.call(r.Context(), streamRequest)
+				_, _ = io.WriteString(w, tt.after)
+			})
+			first, retry := s.send(set("Idempotency-Key", "k")), s.send(set("Idempotency-Key", "k"))
+			assert.Equal(t, !tt.whole && tt.contentType == sse, strings.Contains(first.Text, `"code":"insufficient_quota"`), "denial: %#v", tt)
+			assert.Equal(t, !tt.whole && tt.contentType != sse, first.Err != nil, "abort: %#v", tt)
+			assert.Equal(t, tt.whole, retry.Header.Get("Idempotency-Replayed") == "true", "replay: %#v", tt)
+			assert.Equal(t, !tt.whole, strings.Contains(retry.Text, `"code":"cut_short"`), "retry: %#v", tt)
+		}
+	})
 }
 
 func TestCostLimitRejectsAModelThatOnlyWithChargePrices(t *testing.T) {

@@ -27,8 +27,5 @@ func LateError(ctx context.Context, status int, header http.Header) bool {
 // guards can share w, so call DiscardLateError with the result after the handler has returned.
 func (w *Writer) DiscardLateError(ctx context.Context) (previous context.Context) {
 	previous, w.handler, w.discarding = w.handler, ctx, false
-	if ctx != nil {
-		w.rejection = RejectionFrom(ctx)
-	}
 	return previous
 }

@@ -16,7 +16,8 @@ import (
 // model. The call of a concurrent agent proves nothing. Agents can share their context, prompt and
 // model, and their calls need not overlap, so only the goroutine distinguishes the two cases.
 type Rejection struct {
-	wrote atomic.Bool // whether the handler has written since the latest rejection
+	sent    atomic.Bool  // whether the handler has sent an event since the latest rejection
+	charges atomic.Int64 // charges and open reservations of the handler's calls
 
 	mu        sync.Mutex
 	err       error
@@ -52,7 +53,7 @@ func (r *Rejection) Set(err error) {
 		r.rejected, r.othersRan = make(map[string]bool), false
 	}
 	r.err, r.rejected[goroutineID()] = err, true
-	r.wrote.Store(false)
+	r.sent.Store(false)
 }
 
 // Admit records that a call of the current goroutine was admitted. r can be nil.
@@ -80,12 +81,29 @@ func (r *Rejection) Err() error {
 	return r.err
 }
 
-// Continued reports whether the handler has written to its client since the rejection. It is
-// false if the bytes can be the output of another agent's later call.
+// AddCharges counts a charge or a reservation for a call. delta is -1 if a reservation is cancelled.
+// r can be nil.
+func (r *Rejection) AddCharges(delta int64) {
+	if r != nil {
+		r.charges.Add(delta)
+	}
+}
+
+// HasCharges reports whether the handler has made a call that is charged or still running.
+func (r *Rejection) HasCharges() bool { return r.charges.Load() > 0 }
+
+// NoteEvent records that the handler has sent its client an event other than a keep-alive.
+func (r *Rejection) NoteEvent() { r.sent.Store(true) }
+
+// SentEvent reports whether NoteEvent was called since the latest rejection.
+func (r *Rejection) SentEvent() bool { return r.sent.Load() }
+
+// Continued is like SentEvent, but it is false if the event can be the output of another agent's
+// later call.
 func (r *Rejection) Continued() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.wrote.Load() && !r.othersRan
+	return r.SentEvent() && !r.othersRan
 }
 
 // goroutineID returns the number in the first line of a stack trace, "goroutine 7 [running]:". It is

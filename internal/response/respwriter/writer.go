@@ -64,9 +64,8 @@ type Writer struct {
 	discarding bool // whether the handler has started a late error
 	writing    atomic.Bool
 
-	handler   context.Context // context for [LateError], or nil
-	rejection *Rejection      // value in that context, or nil
-	late      *LateSuccess    // nil for an ordinary response
+	handler context.Context // context for [LateError], or nil
+	late    *LateSuccess    // nil for an ordinary response
 }
 
 // Wrap initializes w and returns the ResponseWriter for the handler. The result implements
@@ -180,9 +179,6 @@ func (w *Writer) push(target string, opts *http.PushOptions) error {
 func (w *Writer) wrote(n int) {
 	w.writing.Store(false)
 	w.size += n
-	if n > 0 && w.rejection != nil {
-		w.rejection.wrote.Store(true)
-	}
 	w.commit(http.StatusOK)
 }
 
