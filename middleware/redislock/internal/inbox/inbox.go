@@ -344,28 +344,28 @@ func (in *Inbox) watch(ctx context.Context, sub *redis.PubSub) {
 	}
 }
 
-// checkRights returns an error if scripts may not publish to the inbox. If the check
-// itself fails, the rights are assumed to be present.
+// checkRights returns nil if scripts can publish to the inbox. The lock scripts ignore a failed
+// PUBLISH, so waiters must poll unless this check has succeeded. The error is errPublishForbidden
+// if the server has refused, and otherwise a [wire.UnsentError].
 func (in *Inbox) checkRights() error {
-	switch numsub, publish, _ := in.tryPubSub(); {
-	case wire.IsForbiddenText(publish):
+	ctx, cancel := lag.WithTimeout(in.ctx, in.hub.Timeouts.Call)
+	defer cancel()
+	reply, err := in.client.Eval(ctx, wire.Source(files, "rights.lua"), nil, in.Channel).StringSlice()
+	switch {
+	case wire.Classify(err) == wire.Refused && !wire.IsTemporary(err):
+		return fmt.Errorf("%w: the server refuses the check: %v", errPublishForbidden, err)
+	case err != nil:
+		return wire.UnsentError{Err: err}
+	case len(reply) != 2:
+		return fmt.Errorf("%w: the check got the reply %q", errPublishForbidden, reply)
+	}
+	switch numsub, publish := reply[0], reply[1]; {
+	case publish != "":
 		return fmt.Errorf("%w: %s", errPublishForbidden, publish)
 	case wire.IsForbiddenText(numsub):
 		in.server.WarnOnce("numsub", fmt.Errorf("PUBSUB NUMSUB in scripts: %s: a lock can be given to a process that died waiting, and then stays held for its TTL; allow PUBSUB", numsub))
 	}
 	return nil
-}
-
-// tryPubSub runs rights.lua and returns its two error texts. ran is false if the
-// script did not run.
-func (in *Inbox) tryPubSub() (numsub, publish string, ran bool) {
-	ctx, cancel := lag.WithTimeout(in.ctx, in.hub.Timeouts.Call)
-	defer cancel()
-	reply, err := in.client.Eval(ctx, wire.Source(files, "rights.lua"), nil, in.Channel).StringSlice()
-	if err != nil || len(reply) != 2 {
-		return "", "", false
-	}
-	return reply[0], reply[1], true
 }
 
 // restriction returns why pub/sub is forbidden, or nil if err may be temporary.
@@ -376,7 +376,7 @@ func (in *Inbox) restriction(err error, failingSince time.Time) error {
 	case wire.IsForbidden(err):
 		return fmt.Errorf("SUBSCRIBE: %w", err)
 	case !failingSince.IsZero() && time.Since(failingSince) >= unsupportedAfter*in.hub.Timeouts.Step:
-		if _, _, ran := in.tryPubSub(); ran {
+		if check := in.checkRights(); check == nil || errors.Is(check, errPublishForbidden) { // the server has replied
 			return fmt.Errorf("SUBSCRIBE fails, while scripts are run: %w", err)
 		}
 	}

@@ -38,7 +38,7 @@ spent = math.min(math.max(wanted, math.min(running, spent)), 2 ^ 53)
 if length and wanted < spent then -- the rest comes from the previous window, which counts only in part
   local elapsed = math.max(0, now - window)
   local target = math.max(0, decayed(previous_spent, elapsed, length) + wanted - spent)
-  previous_spent = math.min(previous_spent, math.max(math.floor(target * length / (length - elapsed) + 0.5), previous_running))
+  previous_spent = math.min(previous_spent, math.max(math.floor(1.0 * target * length / (length - elapsed) + 0.5), previous_running))
 end
 
 -- The ID is stored like a cancelled reservation, which the scripts of every release sweep.

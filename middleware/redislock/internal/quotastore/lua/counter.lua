@@ -1,8 +1,9 @@
 -- Functions for the counter of one limit. Include reservation.lua first.
 
 -- decayed returns how much of a window's total still counts, elapsed ms after its end.
+-- The factor 1.0 prevents an overflow in Lua 5.4, which multiplies integers as integers.
 local function decayed(spent, elapsed, length)
-  return math.ceil(spent * (length - elapsed) / length - 0.5)
+  return math.ceil(1.0 * spent * (length - elapsed) / length - 0.5)
 end
 
 -- read_counter returns the four values of a limit's field as of now, the end of the window, and

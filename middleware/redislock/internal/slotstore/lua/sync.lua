@@ -174,10 +174,10 @@ for _, member in ipairs(sessions) do
   if other ~= session and tonumber(expires) <= now then
     remove(member)
     remove_entries(other)
-    expired_per_tenant = math.min(expired_per_tenant, other_per_tenant)
+    expired_per_tenant = math.min(expired_per_tenant, tonumber(other_per_tenant))
   elseif other ~= session then
-    size, per_tenant = math.min(size, other_size), math.min(per_tenant, other_per_tenant)
-    last_expiry = math.max(last_expiry, expires)
+    size, per_tenant = math.min(size, tonumber(other_size)), math.min(per_tenant, tonumber(other_per_tenant))
+    last_expiry = math.max(last_expiry, tonumber(expires))
     if now - updated > max_silence and dequeue(list(join('w', other))) > 0 then
       remove(member)
       add(join('s', other, other_seq, 1, other_size, other_per_tenant, updated, expires) .. (grants and ' -1' or ''))
@@ -187,7 +187,7 @@ for _, member in ipairs(sessions) do
   end
 end
 if not may_park or expired_per_tenant < per_tenant then unpark(list('p')) end
-call('PEXPIRE', key, string.format('%d', (last_expiry - now) / 1000 + retention))
+call('PEXPIRE', key, string.format('%d', math.floor((last_expiry - now) / 1000) + retention))
 
 -- After a loss of data, no slot is granted until the running holders have registered again.
 local pause = first('g')
