@@ -40,114 +40,93 @@ func TestAcquireAndReleaseTakeTwoCommands(t *testing.T) {
 }
 
 func TestOnlyOneWaiterPerProcessSendsCommands(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	l, peer := open(t, server.Client()), open(t, server.Client())
-	held := acquire(t, peer, "key", lock.Options{})
-	before := scriptCalls(server)
-	start := time.Now()
-	var all sync.WaitGroup
-	for range 100 {
-		all.Go(func() {
-			_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: 2 * time.Second})
-			assert.ErrorIs(t, err, lock.ErrBusy)
-		})
-	}
-	all.Wait()
-	took := time.Since(start)
-	sent := scriptCalls(server) - before
-	// A waiter that sends commands starts with short pauses, so a hundred of them would
-	// exceed this limit.
-	assert.Less(t, sent, int64(150), "in %v", took)
-	release(t, held)
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		acquire(t, f.peer(), "key", lock.Options{TTL: longTTL})
+		startWaiter(t.Context(), l, lock.Options{})
+		f.takeCalls()
+		var all sync.WaitGroup
+		for range 100 {
+			all.Go(func() {
+				_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: 2 * time.Second, MaxQueue: 200})
+				assert.ErrorIs(t, err, lock.ErrBusy)
+			})
+		}
+		all.Wait()
+		require.Empty(t, f.takeScripts())
+	})
 }
 
 // A Locker never writes a lock without a TTL. If a waiter finds one, it must still pause
 // between attempts.
 func TestForeignLockWithoutTTLCausesNoBusyLoop(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	l := open(t, server.Client())
-	require.NoError(t, server.Client().Set(t.Context(), lockKey("key"), "foreign", 0).Err())
-	before := scriptCalls(server)
-	_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: time.Second})
-	require.ErrorIs(t, err, lock.ErrBusy)
-	assert.Less(t, scriptCalls(server)-before, int64(30))
+	inBubble(t, func(t *testing.T, f *fake) {
+		require.NoError(t, f.admin.Set(t.Context(), lockKey("key"), "foreign", 0).Err())
+		_, err := f.open().Acquire(t.Context(), "key", lock.Options{Wait: time.Second})
+		require.ErrorIs(t, err, lock.ErrBusy)
+		assert.Less(t, len(f.takeScripts()), 10)
+	})
 }
 
 // Non-waiting calls for one key share a round trip if they arrive before the command is sent.
 func TestTriesShareARoundTrip(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l, peer := open(t, dial(t, b.proxy.Addr())), open(t, b.Client())
-	held := acquire(t, peer, "key", lock.Options{})
-	release(t, acquire(t, l, "warm", lock.Options{}))
-
-	b.proxy.Delay(50 * time.Millisecond)
-	before := scriptCalls(b.Server)
-	var all sync.WaitGroup
-	for range 200 {
-		all.Go(func() {
-			_, err := l.Acquire(t.Context(), "key", lock.Options{})
-			assert.ErrorIs(t, err, lock.ErrBusy)
-		})
-	}
-	all.Wait()
-	// One command serves the first call, and one serves the calls that arrived while it
-	// was in flight. A late goroutine can add a third.
-	assert.LessOrEqual(t, scriptCalls(b.Server)-before, int64(3))
-	release(t, held)
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		acquire(t, f.peer(), "key", lock.Options{})
+		f.delay(100 * time.Millisecond)
+		f.takeCalls()
+		var all sync.WaitGroup
+		for range 200 {
+			all.Go(func() {
+				_, err := l.Acquire(t.Context(), "key", lock.Options{})
+				assert.ErrorIs(t, err, lock.ErrBusy)
+			})
+		}
+		all.Wait()
+		// One command serves the first call, and one serves the calls that arrived while it was in flight.
+		assert.LessOrEqual(t, len(f.takeScripts()), 2)
+	})
 }
 
 // A non-waiting call must not use the reply to a command that was sent before the call
 // began, because that reply may be out of date.
 func TestTryDoesNotShareAnOlderReply(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l, peer := open(t, dial(t, b.proxy.Addr())), open(t, b.Client())
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	held := acquire(t, peer, "key", lock.Options{})
-	b.proxy.Delay(50 * time.Millisecond)
-	monitor := b.Monitor(t)
-
-	old := make(chan error, 1)
-	go func() {
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		held := acquire(t, f.peer(), "key", lock.Options{})
+		f.link.Delay(latency, 100*time.Millisecond)
+		old := acquireLater(t.Context(), l, lock.Options{})
+		settle()
+		release(t, held)
 		_, err := l.Acquire(t.Context(), "key", lock.Options{})
-		old <- err
-	}()
-	require.Eventually(t, func() bool { return len(monitor.Calls().TopLevel().Named("evalsha")) > 0 }, patience, time.Millisecond)
-	release(t, held)
-	lease, err := l.Acquire(t.Context(), "key", lock.Options{})
-	require.NoError(t, err, "the key was free before this call began")
-	release(t, lease)
-	require.ErrorIs(t, <-old, lock.ErrBusy)
+		require.NoError(t, err, "the key was free before this call began")
+		require.ErrorIs(t, (<-old).err, lock.ErrBusy)
+	})
 }
 
 // The context is cancelled while the command is in flight.
 func TestCancelledAcquireReturnsTheCauseNotErrBusy(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l, peer := open(t, dial(t, b.proxy.Addr())), open(t, b.Client())
-	held := acquire(t, peer, "key", lock.Options{TTL: longTTL})
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	b.proxy.Delay(100 * time.Millisecond)
-	for _, wait := range []time.Duration{0, 20 * time.Millisecond} {
-		ctx, cancel := context.WithCancelCause(t.Context())
-		time.AfterFunc(50*time.Millisecond, func() { cancel(errCancelled) })
-		_, err := l.Acquire(ctx, "key", lock.Options{Wait: wait})
-		require.ErrorIs(t, err, errCancelled)
-		require.NotErrorIs(t, err, lock.ErrBusy)
-	}
-	release(t, held)
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		acquire(t, f.peer(), "key", lock.Options{})
+		f.delay(200 * time.Millisecond)
+		for _, wait := range []time.Duration{0, 20 * time.Millisecond} {
+			ctx, cancel := context.WithCancelCause(t.Context())
+			time.AfterFunc(50*time.Millisecond, func() { cancel(errCancelled) })
+			_, err := l.Acquire(ctx, "key", lock.Options{Wait: wait})
+			require.ErrorIs(t, err, errCancelled)
+			require.NotErrorIs(t, err, lock.ErrBusy)
+		}
+	})
 }
 
 // Each lease has a greater fence than the previous one, regardless of how that one ended.
-// TestKilledHolderBlocksItsKeyForAtMostTheTTL covers a holder that crashes.
+// TestDeadHolderBlocksItsKeyForTheTTL covers a holder that crashes.
 func TestFencesRise(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t, "appendonly yes")
 	ctx := t.Context()
-	l := open(t, server.Client())
+	l := open(t, server.Client(), redislock.WithRestartGrace(0))
 	ends := []struct {
 		name string
 		end  func(lock.Lease)
@@ -172,7 +151,7 @@ func TestFencesRise(t *testing.T) {
 			var lease lock.Lease
 			var err error
 			require.Eventually(t, func() bool {
-				lease, err = l.Acquire(ctx, "key", lock.Options{TTL: 500 * time.Millisecond, Wait: patience})
+				lease, err = l.Acquire(ctx, "key", lock.Options{TTL: longTTL, Wait: patience})
 				return !errors.Is(err, lock.ErrUnavailable)
 			}, patience, time.Millisecond, e.name)
 			require.NoError(t, err, e.name)
@@ -273,29 +252,22 @@ func TestSameWorkErrorIdentifiesTheRun(t *testing.T) {
 // The newest interrupting call gets the lock, even if the holder is slow to stop. Older
 // waiters fail with ErrInterrupted.
 func TestNewestInterruptingCallKeepsTheLock(t *testing.T) {
-	t.Parallel()
 	for _, stopDelay := range []time.Duration{0, 400 * time.Millisecond} {
-		t.Run(fmt.Sprint(stopDelay), func(t *testing.T) {
-			const n = 6
-			server := redistest.Start(t)
-			pods := []*redislock.Locker{open(t, server.Client()), open(t, server.Client()), open(t, server.Client())}
+		runInBubble(t, fmt.Sprint(stopDelay), func(t *testing.T, f *fake) {
+			pods := []*redislock.Locker{f.open(), f.open(), f.open()}
 			stop := func(lease lock.Lease) {
 				<-lease.Context().Done()
-				pause(stopDelay) // simulates a handler that is slow to stop
-				release(t, lease)
+				time.Sleep(stopDelay)
+				assert.NoError(t, lease.Release(t.Context()))
+			}
+			interrupt := func(i int) <-chan grant {
+				return startWaiter(t.Context(), pods[i%3], lock.Options{Work: fmt.Sprint("work", i), Interrupt: true})
 			}
 			var others sync.WaitGroup
 			first := acquire(t, pods[0], "key", lock.Options{Work: "first"})
 			others.Go(func() { stop(first) })
-			var newest <-chan grant
-			for i := range n {
-				o := lock.Options{Work: fmt.Sprint("work", i), Wait: time.Second, Interrupt: true}
-				grants := acquireLater(t.Context(), pods[i%3], o)
-				require.Eventually(t, func() bool { return holdsOrWaits(t, server, o.Work) }, patience, time.Millisecond)
-				if i == n-1 {
-					newest = grants
-					break
-				}
+			for i := range 5 {
+				grants := interrupt(i)
 				others.Go(func() {
 					if g := <-grants; g.err != nil {
 						assert.ErrorIs(t, g.err, lock.ErrInterrupted)
@@ -304,17 +276,9 @@ func TestNewestInterruptingCallKeepsTheLock(t *testing.T) {
 					}
 				})
 			}
-			lease := requireGranted(t, newest, soon+2*stopDelay)
+			lease := requireGranted(t, interrupt(5), stopDelay+time.Millisecond)
 			others.Wait()
-			require.NoError(t, lease.Context().Err())
-			release(t, lease)
+			requireAlive(t, lease, time.Second)
 		})
 	}
-}
-
-// holdsOrWaits reports whether an interrupting call with this work holds "key" or waits for it.
-func holdsOrWaits(t *testing.T, server *redistest.Server, work string) bool {
-	tokens := server.Client().ZRange(t.Context(), "reqlock:{key}:queue", 0, -1).Val()
-	tokens = append(tokens, server.Client().Get(t.Context(), lockKey("key")).Val())
-	return slices.ContainsFunc(tokens, func(token string) bool { return strings.HasSuffix(token, "!"+work) })
 }

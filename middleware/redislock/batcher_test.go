@@ -89,39 +89,28 @@ func TestLockingSurvivesConstantScriptFlushes(t *testing.T) {
 
 // While they wait for a round trip, one call is cancelled and another is ended by Close.
 func TestCallThatEndsBeforeItsRoundTripSendsNothing(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	var inFlight atomic.Bool
-	l := open(t, dialHooked(t, b.proxy.Addr(), 1, func(_ *hookedConn, sent string) {
-		if strings.Contains(sent, "{first}") {
-			inFlight.Store(true)
-		}
-	}))
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	monitor := b.Monitor(t)
-	b.proxy.Hold(true)
-	first, second, third, closed := make(chan error, 1), make(chan error, 1), make(chan error, 1), make(chan error, 1)
-	acquireTo := func(ctx context.Context, key string, to chan<- error) {
-		_, err := l.Acquire(ctx, key, lock.Options{Wait: patience})
-		to <- err
-	}
-	go acquireTo(t.Context(), "first", first)
-	eventually(t, inFlight.Load)
-	ctx, cancel := context.WithCancel(t.Context())
-	go acquireTo(ctx, "second", second)
-	go acquireTo(t.Context(), "third", third)
-	pause(50 * time.Millisecond) // usually enough for both calls to start waiting
-	cancel()
-	require.ErrorIs(t, receive(t, second), context.Canceled)
-	go func() { closed <- l.Close() }()
-	require.ErrorIs(t, receive(t, third), lock.ErrUnavailable)
-	b.proxy.Hold(false)
-	require.ErrorIs(t, receive(t, first), lock.ErrUnavailable)
-	require.NoError(t, receive(t, closed))
-	for _, c := range monitor.Stop() {
-		require.NotContains(t, strings.Join(c.Args, " "), "{second}")
-		require.NotContains(t, strings.Join(c.Args, " "), "{third}")
-	}
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.openWith(f.pool(1))
+		f.silence()
+		o := lock.Options{Wait: patience}
+		first := acquireKeyLater(t.Context(), l, "first", o)
+		settle()
+		ctx, cancel := context.WithCancel(t.Context())
+		second, third := acquireKeyLater(ctx, l, "second", o), acquireKeyLater(t.Context(), l, "third", o)
+		settle()
+		cancel()
+		require.ErrorIs(t, (<-second).err, context.Canceled)
+		closed := make(chan error, 1)
+		go func() { closed <- l.Close() }()
+		require.ErrorIs(t, (<-third).err, lock.ErrUnavailable)
+		f.heal()
+		require.ErrorIs(t, (<-first).err, lock.ErrUnavailable)
+		require.NoError(t, <-closed)
+		sent := fmt.Sprint(f.takeScripts())
+		require.Contains(t, sent, "{first}")
+		require.NotContains(t, sent, "{second}")
+		require.NotContains(t, sent, "{third}")
+	})
 }
 
 func TestBatchesFormEarlyAndWaitForNoReply(t *testing.T) {
@@ -164,66 +153,60 @@ func TestBatchesFormEarlyAndWaitForNoReply(t *testing.T) {
 
 // More calls wait for the only connection than one batch can hold.
 func TestQueuedCallsFailWhenAnOutageIsDetected(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l := open(t, dialPool(t, b.proxy.Addr(), 1), defaultTimeout)
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	blackHole.begin(t, b)
-	errs := make(chan error, 400)
-	for i := range cap(errs) {
-		go func() {
-			_, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{Wait: time.Minute})
-			errs <- err
-		}()
-	}
-	for range cap(errs) {
-		require.ErrorIs(t, receive(t, errs), lock.ErrUnavailable)
-	}
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.openWith(f.pool(1))
+		f.silence()
+		start := time.Now()
+		var all sync.WaitGroup
+		for i := range 400 {
+			all.Go(func() {
+				_, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{Wait: time.Minute})
+				assert.ErrorIs(t, err, lock.ErrUnavailable)
+			})
+		}
+		all.Wait()
+		require.Less(t, time.Since(start), time.Second)
+	})
 }
 
 // A release must not wait while acquires occupy all of their connections.
 func TestAcquiresDoNotStarveARelease(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	var blocked atomic.Bool
-	resume := make(chan struct{})
-	l := open(t, dialHooked(t, server.Addr(), 2, func(_ *hookedConn, sent string) {
-		if strings.Contains(sent, "{key") {
-			blocked.Store(true)
-			<-resume
-		}
-	}), redislock.WithTimeout(time.Minute))
-	held := acquire(t, l, "held", lock.Options{TTL: longTTL})
-
-	var all sync.WaitGroup
-	defer all.Wait()
-	defer close(resume)
-	all.Go(func() { acquireMany(t, l, 50) })
-	eventually(t, blocked.Load) // a pool of two has one connection for acquires
-	released := make(chan error, 1)
-	all.Go(func() { released <- held.Release(t.Context()) })
-	require.NoError(t, receive(t, released))
-	require.Empty(t, server.Keys("*:lock"))
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.openWith(f.hooked(2, func(_ *hookedConn, sent string) { // a pool of two has one connection for acquires
+			if strings.Contains(sent, "{key") {
+				time.Sleep(100 * time.Millisecond)
+			}
+		}))
+		held := acquire(t, l, "held", lock.Options{})
+		var all sync.WaitGroup
+		defer all.Wait()
+		all.Go(func() { acquireMany(t, l, 10) })
+		settle()
+		start := time.Now()
+		release(t, held)
+		assertElapsed(t, 0, start)
+		require.False(t, f.locked("held"))
+	})
 }
 
 // A batchLocker is a Locker with WithSingleShard whose batches a test can compose.
 type batchLocker struct {
 	*redislock.Locker
 	t         *testing.T
-	gate      sync.RWMutex     // blocks commands while it is locked
+	gate      chan struct{}    // blocks commands while it is full
 	blocked   atomic.Bool      // a command has reached the gate
 	combined  atomic.Int32     // number of scripts for several locks
 	onCombine func(args []any) // optional; runs before the first of those scripts is sent
 }
 
 func openBatching(t *testing.T, client *redis.Client, opts ...redislock.Option) *batchLocker {
-	l := &batchLocker{t: t}
+	l := &batchLocker{t: t, gate: make(chan struct{}, 1)}
 	o := client.Options()
-	client = newClient(t, &redis.Options{Addr: o.Addr, Username: o.Username, Password: o.Password, PoolSize: 1})
+	client = newClient(t, &redis.Options{Addr: o.Addr, Dialer: o.Dialer, Username: o.Username, Password: o.Password, PoolSize: 1})
 	client.AddHook(beforeCommand(func(cmd redis.Cmder) {
 		l.blocked.Store(true)
-		l.gate.RLock()
-		defer l.gate.RUnlock()
+		l.gate <- struct{}{}
+		<-l.gate
 		if args := cmd.Args(); len(args) > 4 && strings.HasSuffix(*args[4].(*string), ":lock") { // KEYS[2]
 			if l.combined.Add(1) == 1 && l.onCombine != nil {
 				l.onCombine(args)
@@ -239,7 +222,7 @@ func openBatching(t *testing.T, client *redis.Client, opts ...redislock.Option) 
 func (l *batchLocker) together(first func(), n int, call func(i int)) {
 	var started, all sync.WaitGroup
 	before := l.combined.Load()
-	l.gate.Lock()
+	l.gate <- struct{}{}
 	l.blocked.Store(false)
 	all.Go(first)
 	eventually(l.t, l.blocked.Load)
@@ -251,8 +234,8 @@ func (l *batchLocker) together(first func(), n int, call func(i int)) {
 		})
 	}
 	started.Wait()
-	pause(50 * time.Millisecond) // a call that is later still gets the right result
-	l.gate.Unlock()
+	time.Sleep(50 * time.Millisecond) // a call that is later still gets the right result
+	<-l.gate
 	all.Wait()
 	require.Greater(l.t, l.combined.Load(), before, "no script was shared")
 }
@@ -327,23 +310,23 @@ func TestSingleShardReleasesAMixedBatch(t *testing.T) {
 }
 
 func TestSingleShardCleansUpALostBatchAndRefusesItLater(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l := openBatching(t, dial(t, b.proxy.Addr()), redislock.WithTimeout(2*time.Second))
-	var batch []any
-	l.onCombine = func(args []any) {
-		batch = args
-		b.proxy.DropReplies(true)
-	}
-	for _, g := range l.acquireAll("a", "b", "c", "d") {
-		require.ErrorIs(t, g.err, lock.ErrUnavailable)
-	}
-	require.NotEmpty(t, b.Keys("*{?}:fence"), "Redis has run the batch")
-	b.proxy.DropReplies(false)
-	eventually(t, func() bool { return len(b.Keys(lockKey("?"))) == 0 })
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := openBatching(t, f.client(), defaultTimeout)
+		var batch []any
+		l.onCombine = func(args []any) {
+			batch = args
+			f.holdReplies()
+		}
+		for _, g := range l.acquireAll("a", "b", "c", "d") {
+			require.ErrorIs(t, g.err, lock.ErrUnavailable)
+		}
+		require.Len(t, f.keys("*:?[abcd]?:fence"), 4, "Redis has run the batch")
+		f.heal()
+		f.requireUnlocked("a")
 
-	require.NoError(t, b.Client().Do(t.Context(), batch...).Err())
-	require.Empty(t, b.Keys(lockKey("?")))
+		require.NoError(t, f.admin.Do(t.Context(), batch...).Err())
+		require.Empty(t, f.keys("*:?[abcd]?:lock"))
+	})
 }
 
 func TestSingleShardGrantsNothingDuringAFailure(t *testing.T) {

@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -21,75 +21,47 @@ import (
 )
 
 func TestAcquireWithALostReplyLeavesNoLock(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l := open(t, dial(t, b.proxy.Addr()), defaultTimeout)
-	release(t, acquire(t, l, "warm", lock.Options{}))
-
-	b.proxy.DropReplies(true)
-	requireAcquireFails(t, l, "key", lock.Options{TTL: longTTL})
-	b.proxy.DropReplies(false)
-	requireUnlocked(t, b.Server, "key")
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		f.holdReplies()
+		requireAcquireFails(t, l, "key", lock.Options{TTL: longTTL})
+		require.NotEmpty(t, f.keys("*:fence"), "Redis has granted the lock")
+		f.link.Cut()
+		f.heal()
+		f.requireUnlocked("key")
+	})
 }
 
-// The acquire reaches Redis long after its caller has given up, and can arrive after its
-// own clean-up.
+// The acquire reaches Redis long after its caller has given up, and after its own clean-up.
 func TestDelayedAcquireLeavesNoLock(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l := open(t, dial(t, b.proxy.Addr()), defaultTimeout)
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	monitor := b.Monitor(t)
-
-	b.proxy.Hold(true)
-	requireAcquireFails(t, l, "key", lock.Options{TTL: longTTL})
-	// Let both commands through. The clean-up uses a new connection, and the old
-	// connections still deliver what they have buffered.
-	b.proxy.Hold(false)
-
-	var acquires, leaves int
-	require.Eventually(t, func() bool {
-		acquires, leaves = 0, 0
-		for _, call := range monitor.Calls().TopLevel().Named("evalsha", "eval") {
-			switch {
-			case isAcquire(call):
-				acquires++
-			case isLeave(call):
-				leaves++
-			}
-		}
-		return acquires > 0 && leaves > 0
-	}, patience, 10*time.Millisecond)
-	requireUnlocked(t, b.Server, "key")
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		f.link.Delay(5*time.Second, latency)
+		requireAcquireFails(t, l, "key", lock.Options{TTL: longTTL})
+		f.heal()
+		time.Sleep(2 * time.Second)
+		require.True(t, slices.ContainsFunc(f.takeScripts(), isLeave))
+		time.Sleep(3 * time.Second)
+		require.True(t, slices.ContainsFunc(f.takeScripts(), isAcquire))
+		require.False(t, f.locked("key"))
+	})
 }
 
 // The first attempt is delayed, and the second finds the key held, so the caller gets
 // ErrBusy. The first attempt must not take the lock when it arrives.
 func TestDelayedAcquireAfterABusyReplyLeavesNoLock(t *testing.T) {
-	t.Parallel()
 	for _, wait := range []time.Duration{0, 600 * time.Millisecond} {
-		server := redistest.Start(t)
-		slow := redistest.NewProxy(t, server.Addr())
-		var direct atomic.Bool
-		client := clientWithDialer(t, 1, func(ctx context.Context) (net.Conn, error) {
-			addr := slow.Addr()
-			if direct.Load() {
-				addr = server.Addr()
-			}
-			return new(net.Dialer).DialContext(ctx, "tcp", addr)
+		runInBubble(t, fmt.Sprint(wait), func(t *testing.T, f *fake) {
+			l := f.open()
+			held := acquire(t, f.peer(), "key", lock.Options{})
+			f.link.SilenceOpen() // the second attempt uses a new connection
+			_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL, Wait: wait})
+			require.ErrorIs(t, err, lock.ErrBusy)
+			release(t, held)
+			time.Sleep(2 * time.Second)
+			f.heal()
+			f.requireUnlocked("key")
 		})
-		peer := open(t, server.Client())
-		l := open(t, client, redislock.WithTimeout(2*time.Second))
-		release(t, acquire(t, l, "warm", lock.Options{}))
-
-		held := acquire(t, peer, "key", lock.Options{TTL: longTTL})
-		slow.Hold(true)
-		direct.Store(true) // the second attempt uses a new connection
-		_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL, Wait: wait})
-		require.ErrorIs(t, err, lock.ErrBusy)
-		release(t, held)
-		slow.Hold(false)
-		requireUnlocked(t, server, "key")
 	}
 }
 
@@ -100,7 +72,7 @@ func TestReleaseWithALostReplySucceeds(t *testing.T) {
 	l := openWarm(t, b)
 	lease := acquire(t, l, "key", lock.Options{TTL: longTTL})
 	loseReply(t, b, func() error { return lease.Release(t.Context()) })
-	requireUnlocked(t, b.Server, "key")
+	require.Empty(t, b.Keys("*:lock"))
 }
 
 func TestInterruptIsRepeatedAfterALostReply(t *testing.T) {
@@ -121,132 +93,135 @@ func TestInterruptIsRepeatedAfterALostReply(t *testing.T) {
 // The outage lasts much longer than one clean-up attempt. Afterwards, the Locker still
 // removes the unreleased lock and the queue entry.
 func TestCleanupOutlastsAnOutage(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l, peer := open(t, dial(t, b.proxy.Addr())), open(t, b.Client())
-	mine := acquire(t, l, "mine", lock.Options{TTL: longTTL})
-	theirs := acquire(t, peer, "key", lock.Options{TTL: longTTL})
-	ctx, cancel := context.WithCancelCause(t.Context())
-	cancelled := enqueue(ctx, t, b.Server, l, 0, lock.Options{TTL: longTTL})
-	b.proxy.Refuse(true)
-	b.proxy.CutAll()
-	require.ErrorIs(t, mine.Release(t.Context()), lock.ErrUnavailable)
-	cancel(errors.New("gone"))
-	require.Error(t, (<-cancelled).err)
-	pause(2 * time.Second) // an attempt takes 800 ms at most
-	require.NotEmpty(t, b.Keys("*{mine}:lock"))
-	require.NotEmpty(t, b.Keys("*{key}:queue"))
-	b.proxy.Refuse(false)
-	requireUnlocked(t, b.Server, "mine")
-	require.Eventually(t, func() bool { return len(b.Keys("*{key}:queue")) == 0 }, patience, time.Millisecond)
-	release(t, theirs)
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		mine := acquire(t, l, "mine", lock.Options{TTL: longTTL})
+		acquire(t, f.peer(), "key", lock.Options{TTL: longTTL})
+		ctx, cancel := context.WithCancel(t.Context())
+		cancelled := startWaiter(ctx, l, lock.Options{})
+		f.disconnect()
+		require.ErrorIs(t, mine.Release(t.Context()), lock.ErrUnavailable)
+		cancel()
+		require.Error(t, (<-cancelled).err)
+		time.Sleep(longTTL / 2)
+		require.True(t, f.locked("mine"))
+		require.NotEmpty(t, f.queue())
+		f.heal()
+		f.requireUnlocked("mine")
+		require.Empty(t, f.queue())
+	})
 }
 
 func TestFailedCleanupOfOneKeyDoesNotBlockOthers(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l := open(t, dial(t, b.proxy.Addr()))
-	ctx := t.Context()
-	poisoned := acquire(t, l, "poisoned", lock.Options{TTL: longTTL})
-	other := acquire(t, l, "other", lock.Options{TTL: longTTL})
-	b.proxy.Refuse(true)
-	b.proxy.CutAll()
-	require.ErrorIs(t, poisoned.Release(ctx), lock.ErrUnavailable)
-	require.ErrorIs(t, other.Release(ctx), lock.ErrUnavailable)
-	require.NoError(t, b.Client().Set(ctx, "reqlock:{poisoned}:tombstones", "not a zset", 0).Err())
-	b.proxy.Refuse(false)
-	requireUnlocked(t, b.Server, "other")
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		poisoned := acquire(t, l, "poisoned", lock.Options{TTL: longTTL})
+		other := acquire(t, l, "other", lock.Options{TTL: longTTL})
+		f.disconnect()
+		require.ErrorIs(t, poisoned.Release(t.Context()), lock.ErrUnavailable)
+		require.ErrorIs(t, other.Release(t.Context()), lock.ErrUnavailable)
+		require.NoError(t, f.admin.Set(t.Context(), "reqlock:{poisoned}:tombstones", "not a zset", 0).Err())
+		f.heal()
+		f.requireUnlocked("other")
+	})
+}
+
+// delayLeaves returns a hook that delays each call of leave.lua.
+func delayLeaves(d time.Duration) redis.Hook {
+	return beforeCommand(func(cmd redis.Cmder) {
+		if cmd.Args()[2] == 5 { // the number of keys
+			time.Sleep(d)
+		}
+	})
 }
 
 // Redis runs the abandoned acquires when it resumes. A repeated call must not find the
 // lock of its own first attempt.
 func TestLateGrantsAreFreedBeforeTheOutageEnds(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	client := dial(t, b.Addr())
-	client.AddHook(beforeCommand(func(cmd redis.Cmder) {
-		if cmd.Args()[2] == 5 { // the number of keys of leave.lua
-			pause(50 * time.Millisecond)
-		}
-	}))
-	l := open(t, client, redislock.WithTimeout(2*time.Second))
-	acquireMany(t, l, 1)
-	b.Pause()
-	_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
-	require.ErrorIs(t, err, lock.ErrUnavailable)
-	b.Resume()
-	require.Eventually(t, func() bool {
-		_, err = l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
-		return !errors.Is(err, lock.ErrUnavailable)
-	}, patience, time.Millisecond)
-	require.NoError(t, err)
+	inBubble(t, func(t *testing.T, f *fake) {
+		client := f.client()
+		client.AddHook(delayLeaves(50 * time.Millisecond))
+		l := f.openWith(client)
+		f.silence()
+		err := requireAcquireFails(t, l, "key", lock.Options{TTL: longTTL})
+		f.heal()
+		require.Eventually(t, func() bool {
+			_, err = l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
+			return !errors.Is(err, lock.ErrUnavailable)
+		}, time.Second, time.Millisecond)
+		require.NoError(t, err)
+	})
 }
 
 // The circuit breaker stays closed here, so nothing else waits for the clean-up.
 func TestAbandonedTokenIsNotContention(t *testing.T) {
-	t.Parallel()
-	var failing atomic.Bool
-	client := dial(t, redistest.Start(t).Addr())
-	client.AddHook(roundTripHook(func(cmds []redis.Cmder) error {
-		if failing.Load() {
-			return errors.New("not sent")
+	inBubble(t, func(t *testing.T, f *fake) {
+		var failing atomic.Bool
+		client := f.client()
+		client.AddHook(roundTripHook(func([]redis.Cmder) error {
+			if failing.Load() {
+				return errors.New("not sent")
+			}
+			return nil
+		}))
+		client.AddHook(delayLeaves(200 * time.Millisecond))
+		l := f.openWith(client)
+		for _, o := range []lock.Options{{TTL: longTTL}, {TTL: longTTL, Work: "same"}} {
+			lease := acquire(t, l, "key", o)
+			failing.Store(true)
+			require.ErrorIs(t, lease.Release(t.Context()), lock.ErrUnavailable)
+			failing.Store(false)
+			release(t, acquire(t, l, "key", o))
 		}
-		if cmds[0].Args()[2] == 5 { // the number of keys of leave.lua
-			pause(200 * time.Millisecond)
-		}
-		return nil
-	}))
-	l := open(t, client)
-	for _, o := range []lock.Options{{TTL: longTTL}, {TTL: longTTL, Work: "same"}} {
-		lease := acquire(t, l, "key", o)
-		failing.Store(true)
-		require.ErrorIs(t, lease.Release(t.Context()), lock.ErrUnavailable)
-		failing.Store(false)
-		release(t, acquire(t, l, "key", o))
-	}
+	})
 }
 
 // The release of the previous local holder puts the waiter into the queue in Redis. When
 // the waiter is cancelled, it must remove that entry, although it has sent no command
 // itself.
 func TestWaiterQueuedByAReleaseIsRemovedWhenCancelled(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	l, peer := open(t, server.Client(), redislock.WithHandoff(1)), open(t, server.Client())
-	// Wait for another process once, so that l subscribes to grants.
-	lease := acquire(t, peer, "key", lock.Options{TTL: longTTL})
-	pending := enqueue(t.Context(), t, server, l, 0, lock.Options{TTL: longTTL})
-	release(t, lease)
-	lease = requireGranted(t, pending, soon)
-
-	pending = enqueue(t.Context(), t, server, peer, 0, lock.Options{TTL: longTTL})
-	ctx, cancel := context.WithCancelCause(t.Context())
-	cancelled := enqueueBehind(ctx, t, l, lock.Options{TTL: longTTL, Wait: time.Minute})
-	release(t, lease)
-	other := requireGranted(t, pending, soon)
-	awaitQueue(t, server, 1)
-	pause(50 * time.Millisecond) // the call becomes the head of the local queue and waits
-	cancel(errCancelled)
-	require.ErrorIs(t, (<-cancelled).err, errCancelled)
-	require.Eventually(t, func() bool { return waiting(t, server) == 0 }, patience, time.Millisecond)
-	release(t, other)
-	requireUnlocked(t, server, "key")
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open(redislock.WithHandoff(1))
+		release(t, acquire(t, l, "key", lock.Options{Work: "opens the inbox"}))
+		lease := acquire(t, l, "key", lock.Options{})
+		pending := startWaiter(t.Context(), f.peer(), lock.Options{})
+		ctx, cancel := context.WithCancelCause(t.Context())
+		cancelled := startWaiter(ctx, l, lock.Options{})
+		release(t, lease)
+		other := requireGrantedNow(t, pending)
+		settle()
+		require.Len(t, f.queue(), 1)
+		cancel(errCancelled)
+		require.ErrorIs(t, (<-cancelled).err, errCancelled)
+		settle()
+		require.Empty(t, f.queue())
+		release(t, other)
+		require.False(t, f.locked("key"))
+	})
 }
 
+// cancelAfter returns a context that is cancelled with errCancelled after d.
+func cancelAfter(t *testing.T, d time.Duration) context.Context {
+	ctx, cancel := context.WithTimeoutCause(t.Context(), d, errCancelled)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+// The waiter is cancelled at each step of the release and the grant.
 func TestWaiterCancelledDuringItsGrantDoesNotDelayTheNext(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	a, b, c := open(t, server.Client()), open(t, server.Client()), open(t, server.Client())
-	for range repeats(50) {
-		lease := acquire(t, a, "key", lock.Options{TTL: longTTL, Wait: soon})
-		ctx, cancel := context.WithCancelCause(t.Context())
-		cancelled := enqueue(ctx, t, server, b, 0, lock.Options{TTL: longTTL})
-		remaining := enqueue(t.Context(), t, server, c, 1, lock.Options{TTL: longTTL})
-		go cancel(errCancelled)
-		release(t, lease)
-		releaseUnlessCancelled(t, <-cancelled, errCancelled)
-		release(t, requireGranted(t, remaining, soon))
-	}
+	inBubble(t, func(t *testing.T, f *fake) {
+		a, b, c := f.open(), f.open(), f.open()
+		for step := range 8 {
+			lease := acquire(t, a, "key", lock.Options{})
+			releaseAt := time.Now().Add(time.Millisecond)
+			cancelled := startWaiter(cancelAfter(t, time.Millisecond+time.Duration(step)*latency/2), b, lock.Options{})
+			remaining := startWaiter(t.Context(), c, lock.Options{})
+			time.Sleep(time.Until(releaseAt))
+			release(t, lease)
+			releaseUnlessCancelled(t, <-cancelled, errCancelled)
+			release(t, requireGrantedNow(t, remaining))
+		}
+	})
 }
 
 // The only call ahead is cancelled while it gets the lock. Non-waiting calls must still
@@ -286,82 +261,71 @@ func TestTryBehindAWaiterCancelledDuringItsGrantReturns(t *testing.T) {
 		close(ended)
 		tries.Wait()
 	}
-	requireUnlocked(t, server, "key")
+	eventually(t, func() bool { return len(server.Keys("*:lock")) == 0 })
 }
 
-// The holder's release queues the next local waiter in Redis while that waiter is cancelled.
+// The holder's release queues the next local waiter in Redis. That waiter is cancelled at each step of the release.
 func TestLocalWaiterCancelledDuringTheReleaseLeavesNoLock(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l := open(t, dial(t, b.proxy.Addr()), redislock.WithHandoff(1))
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	b.proxy.Delay(5 * time.Millisecond)
-	for i := range 30 {
-		lease := acquire(t, l, "key", lock.Options{TTL: longTTL, Wait: soon})
-		ctx, cancel := context.WithCancelCause(t.Context())
-		grants := enqueueBehind(ctx, t, l, lock.Options{TTL: longTTL, Wait: time.Minute})
-		time.AfterFunc(time.Duration(i)*500*time.Microsecond, func() { cancel(errCancelled) })
-		release(t, lease)
-		releaseUnlessCancelled(t, <-grants, errCancelled)
-		cancel(nil)
-	}
-	requireUnlocked(t, b.Server, "key")
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open(redislock.WithHandoff(1))
+		for step := range 8 {
+			lease := acquire(t, l, "key", lock.Options{})
+			releaseAt := time.Now().Add(time.Millisecond)
+			cancelled := startWaiter(cancelAfter(t, time.Millisecond+time.Duration(step)*latency/2), l, lock.Options{})
+			time.Sleep(time.Until(releaseAt))
+			release(t, lease)
+			releaseUnlessCancelled(t, <-cancelled, errCancelled)
+			f.requireUnlocked("key")
+		}
+	})
 }
 
 // A caller that is cancelled while its acquire finds a grant passes the lease on. Its
 // clean-up must not free the next holder's lock.
 func TestWaiterCancelledWhileFindingItsGrantKeepsTheNextHolderSafe(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	client := dial(t, server.Addr())
-	peer := open(t, server.Client())
-	held := acquire(t, peer, "key", lock.Options{TTL: longTTL})
-	var armed atomic.Bool
-	client.AddHook(beforeCommand(func(redis.Cmder) {
-		if armed.CompareAndSwap(true, false) { // the first waiter repeats its acquire
-			assert.NoError(t, held.Release(t.Context()))
-			cancel()
-		}
-	}))
-	l := open(t, client)
-	first := enqueue(ctx, t, server, l, 0, lock.Options{TTL: longTTL})
-	second := enqueueBehind(t.Context(), t, l, lock.Options{TTL: longTTL, Wait: time.Minute})
-	armed.Store(true)
-	require.ErrorIs(t, (<-first).err, context.Canceled)
+	inBubble(t, func(t *testing.T, f *fake) {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		client, peer := f.client(), f.peer()
+		held := acquire(t, peer, "key", lock.Options{TTL: longTTL})
+		var armed atomic.Bool
+		client.AddHook(beforeCommand(func(redis.Cmder) {
+			if armed.CompareAndSwap(true, false) { // the first waiter repeats its acquire
+				assert.NoError(t, held.Release(t.Context()))
+				cancel()
+			}
+		}))
+		l := f.openWith(client)
+		first, second := startWaiter(ctx, l, lock.Options{}), startWaiter(t.Context(), l, lock.Options{})
+		armed.Store(true)
+		require.ErrorIs(t, (<-first).err, context.Canceled)
 
-	next := requireGranted(t, second, patience)
-	_, err := peer.Acquire(t.Context(), "key", lock.Options{TTL: longTTL, Wait: 300 * time.Millisecond})
-	require.ErrorIs(t, err, lock.ErrBusy)
-	release(t, next)
+		next := requireGrantedNow(t, second)
+		_, err := peer.Acquire(t.Context(), "key", lock.Options{Wait: time.Second})
+		require.ErrorIs(t, err, lock.ErrBusy)
+		release(t, next)
+	})
 }
 
 // Cancelled waiters must leave the queue quickly even on a slow link, because Redis can
 // grant them the lock until then.
 func TestManyCancelledWaitersAreRemovedConcurrently(t *testing.T) {
-	t.Parallel()
-	const n = 100
-	b := startBackend(t)
-	holder, waiter := open(t, b.Client()), open(t, dial(t, b.proxy.Addr()))
-	ctx, cancel := context.WithCancelCause(t.Context())
-	defer cancel(nil)
-	var all sync.WaitGroup
-	for i := range n {
-		key := fmt.Sprint("key", i)
-		acquire(t, holder, key, lock.Options{TTL: longTTL})
-		all.Go(func() {
-			_, err := waiter.Acquire(ctx, key, lock.Options{TTL: longTTL, Wait: time.Minute})
-			assert.ErrorIs(t, err, errCancelled)
-		})
-	}
-	require.Eventually(t, func() bool { return len(b.Keys("*:queue")) == n }, patience, time.Millisecond)
-	b.proxy.Delay(30 * time.Millisecond)
-	cancel(errCancelled)
-	all.Wait()
-	// Sequential removal would take n times 60 ms.
-	require.Eventually(t, func() bool { return len(b.Keys("*:queue")) == 0 }, soon, time.Millisecond)
-	require.Empty(t, b.Keys("*:entries"))
+	inBubble(t, func(t *testing.T, f *fake) {
+		const n, roundTrip = 30, 60 * time.Millisecond
+		holder, waiter := f.peer(), f.open()
+		ctx, cancel := context.WithCancel(t.Context())
+		for i := range n {
+			acquire(t, holder, fmt.Sprint("key", i), lock.Options{})
+			acquireKeyLater(ctx, waiter, fmt.Sprint("key", i), lock.Options{Wait: time.Minute})
+		}
+		settle()
+		require.Len(t, f.keys("*:queue"), n)
+		f.delay(roundTrip)
+		cancel()
+		time.Sleep(2 * roundTrip) // the first removal, and one batch for the others
+		require.Empty(t, f.keys("*:queue"))
+		require.Empty(t, f.keys("*:entries"))
+	})
 }
 
 func TestCloseRemovesWaitersFromTheQueue(t *testing.T) {

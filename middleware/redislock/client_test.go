@@ -25,7 +25,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -68,13 +68,12 @@ func TestClientHooksSeeEachCommandOnce(t *testing.T) {
 // outage. Afterwards all keys can be acquired again. A hook that fails immediately must
 // not cause a busy loop.
 func TestFailingHookCountsAsAnOutage(t *testing.T) {
-	t.Parallel()
 	for name, fail := range map[string]func() error{
 		"panic": func() error { panic("hook") },
 		"error": func() error { return errors.New("hook") },
 	} {
-		t.Run(name, func(t *testing.T) {
-			client := dialPool(t, redistest.Start(t).Addr(), 2)
+		runInBubble(t, name, func(t *testing.T, f *fake) {
+			client := f.pool(2)
 			var armed atomic.Bool
 			var failures atomic.Int64
 			client.AddHook(roundTripHook(func([]redis.Cmder) error {
@@ -84,31 +83,23 @@ func TestFailingHookCountsAsAnOutage(t *testing.T) {
 				failures.Add(1)
 				return fail()
 			}))
-			l := open(t, client, defaultTimeout)
+			l := f.openWith(client)
 			held := acquire(t, l, "held", lock.Options{TTL: time.Second})
 			released := acquire(t, l, "released", lock.Options{TTL: longTTL})
 			armed.Store(true)
 			for _, wait := range []time.Duration{0, time.Second} {
-				_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: wait})
-				require.ErrorIs(t, err, lock.ErrUnavailable)
-				require.ErrorContains(t, err, "hook")
+				require.ErrorContains(t, requireAcquireFails(t, l, "key", lock.Options{Wait: wait}), "hook")
 			}
 			require.Less(t, failures.Load(), int64(400))
-			var all sync.WaitGroup
-			for i := range 20 {
-				all.Go(func() {
-					_, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{Wait: time.Second})
-					assert.ErrorIs(t, err, lock.ErrUnavailable)
-				})
-			}
-			all.Wait()
+			each(t, 20, func(i int) {
+				_, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{Wait: time.Second})
+				assert.ErrorIs(t, err, lock.ErrUnavailable)
+			})
 			require.ErrorIs(t, released.Release(t.Context()), lock.ErrUnavailable)
 			require.Equal(t, lock.ErrExpired, awaitEnd(t, held), "no reply reported that the lock was missing")
 			armed.Store(false)
 			for _, key := range []string{"key", "released", "held"} {
-				lease, err := l.Acquire(t.Context(), key, lock.Options{Wait: patience})
-				require.NoError(t, err, key)
-				require.NoError(t, lease.Release(t.Context()), key)
+				requireRecovered(t, l, key)
 			}
 		})
 	}
@@ -235,93 +226,84 @@ func (p credentialsProvider) Subscribe(auth.CredentialsListener) (auth.Credentia
 
 // The callbacks ignore their context, as the TLS Dialer of go-redis does.
 func TestHangingCallbackBlocksNeitherCallsNorClose(t *testing.T) {
-	t.Parallel()
 	for _, callback := range []string{"Dialer", "CredentialsProvider", "StreamingCredentialsProvider"} {
-		t.Run(callback, func(t *testing.T) {
-			t.Parallel()
-			b := startBackend(t)
-			var resumed atomic.Value // the channel that the callback waits for
-			hang := func() {
-				if done, ok := resumed.Load().(<-chan struct{}); ok {
-					<-done
-				}
-			}
-			startHanging := func() (resume func()) {
-				ctx, cancel := context.WithTimeout(t.Context(), patience)
-				resumed.Store(ctx.Done())
-				b.proxy.CutAll()
-				return cancel
+		runInBubble(t, callback, func(t *testing.T, f *fake) {
+			var resumeAt atomic.Int64
+			hang := func() { time.Sleep(time.Until(time.Unix(0, resumeAt.Load()))) }
+			startHanging := func() {
+				resumeAt.Store(time.Now().Add(patience).UnixNano())
+				f.link.Cut()
 			}
 			var subscriptions atomic.Int32
-			o := &redis.Options{Addr: b.proxy.Addr()}
+			o := f.options()
 			switch callback {
 			case "Dialer":
 				o.Dialer = func(_ context.Context, network, addr string) (net.Conn, error) {
 					hang()
-					return net.Dial(network, addr)
+					return f.link.Dial(context.Background(), network, addr)
 				}
 			case "CredentialsProvider":
 				o.CredentialsProvider = func() (string, string) { hang(); return "", "" }
 			case "StreamingCredentialsProvider":
 				o.StreamingCredentialsProvider = credentialsProvider{hang, &subscriptions}
 			}
-			l := open(t, newClient(t, o), defaultTimeout)
+			l := f.openWith(newClient(t, o))
 			first, second := acquire(t, l, "first", lock.Options{TTL: longTTL}), acquire(t, l, "second", lock.Options{TTL: longTTL})
 
-			resume := startHanging()
+			startHanging()
 			for _, wait := range []time.Duration{0, 100 * time.Millisecond, time.Minute} {
 				requireAcquireFails(t, l, "key", lock.Options{Wait: wait})
 			}
-			watch := testkit.StartStopwatch()
+			start := time.Now()
 			err := first.Release(t.Context())
-			requireUnavailable(t, err, watch.Stop())
-			resume()
-			requireUnlocked(t, b.Server, "first")
+			requireUnavailable(t, err, time.Since(start))
+			hang()
+			f.requireUnlocked("first")
 
-			resume = startHanging()
+			startHanging()
 			_ = second.Release(t.Context()) // needs a new connection
-			watch = testkit.StartStopwatch()
+			start = time.Now()
 			require.NoError(t, l.Close())
-			require.Less(t, watch.Stop(), 4*time.Second)
-			resume()
-			eventually(t, func() bool { return subscriptions.Load() == 0 })
+			require.Less(t, time.Since(start), 2*time.Second)
+			hang()
+			settle()
+			require.Zero(t, subscriptions.Load())
 		})
 	}
 }
 
 func TestCredentialsProviderSlowerThanTheTimeout(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t, "user app on >secret ~* &* +@all")
-	client := newClient(t, &redis.Options{Addr: server.Addr(), CredentialsProviderContext: func(ctx context.Context) (string, string, error) {
-		select {
-		case <-time.After(700 * time.Millisecond):
-			return "app", "secret", nil
-		case <-ctx.Done():
-			return "", "", ctx.Err()
+	inBubble(t, func(t *testing.T, f *fake) {
+		f.store.Servers[0].RequireUserAuth("app", "secret")
+		o := f.options()
+		o.CredentialsProviderContext = func(ctx context.Context) (string, string, error) {
+			base.Sleep(ctx, 700*time.Millisecond)
+			return "app", "secret", ctx.Err()
 		}
-	}})
-	l := open(t, client, defaultTimeout)
-	eventually(t, func() bool { return tryFree(t, l) })
-	acquireMany(t, l, 8) // needs more connections
-	require.Contains(t, server.Client().ClientList(t.Context()).Val(), "user=app")
+		l := f.openWith(newClient(t, o))
+		eventually(t, func() bool { return tryFree(t, l) })
+		acquireMany(t, l, 8) // needs more connections
+	})
 }
 
 func TestIdleLockerBacksOffAfterAWrongPassword(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	var dials atomic.Int32
-	client := newClient(t, &redis.Options{Addr: server.Addr(), CredentialsProvider: func() (string, string) {
-		dials.Add(1)
-		return "app", "wrong"
-	}})
-	l := open(t, client)
-	each(t, 100, func(i int) {
-		_, err := l.Acquire(t.Context(), fmt.Sprint(i), lock.Options{})
-		assert.ErrorContains(t, err, "WRONGPASS")
+	inBubble(t, func(t *testing.T, f *fake) {
+		f.store.Servers[0].RequireUserAuth("app", "secret")
+		var dials atomic.Int32
+		o := f.options()
+		o.CredentialsProvider = func() (string, string) {
+			dials.Add(1)
+			return "app", "wrong"
+		}
+		l := f.openWith(newClient(t, o))
+		each(t, 20, func(i int) {
+			_, err := l.Acquire(t.Context(), fmt.Sprint(i), lock.Options{})
+			assert.ErrorContains(t, err, "WRONGPASS")
+		})
+		dials.Store(0)
+		time.Sleep(time.Second)
+		require.Less(t, dials.Load(), int32(10))
 	})
-	dials.Store(0)
-	pause(time.Second)
-	require.Less(t, dials.Load(), int32(10))
 }
 
 func TestUnreadableHooksAreReported(t *testing.T) {

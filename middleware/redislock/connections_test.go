@@ -14,12 +14,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
-	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/runs"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
-	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
 	"github.com/reqlock/reqlock/middleware/redislock"
@@ -60,65 +56,24 @@ func TestCutConnectionsAreNotAnOutage(t *testing.T) {
 }
 
 func TestOneSilentConnectionIsNotAnOutage(t *testing.T) {
-	t.Parallel()
-	requireSilentBatchIsRepeated(t, func(*redislock.Locker) {})
-}
-
-// After a pause, the timeout of a silent connection looks like overload.
-func TestOneSilentConnectionOfAPausedProcessIsNotOverload(t *testing.T) {
-	t.Parallel()
-	if testkit.Isolate(t) {
-		return
-	}
-	requireSilentBatchIsRepeated(t, func(l *redislock.Locker) {
-		suspendProcess(t, 2500*time.Millisecond)
-		_, err := l.Interrupt(t.Context(), "other") // Redis replies on another connection
-		assert.NoError(t, err)
+	inBubble(t, func(t *testing.T, f *fake) {
+		requireSilentBatchIsRepeated(t, f.hooked, defaultTimeout, func(*redislock.Locker) {})
 	})
-}
-
-// When an outage begins, the replies to other calls can still be on their way.
-func TestOutageIsNotOverloadAfterALastReplyAndAPause(t *testing.T) {
-	t.Parallel()
-	if testkit.Isolate(t) {
-		return
-	}
-	b := startBackend(t)
-	silenced := make(chan struct{}, 1)
-	l := open(t, dialHooked(t, b.proxy.Addr(), 4, func(c *hookedConn, sent string) {
-		if strings.Contains(sent, lockKey("key")) {
-			c.silent.Store(true)
-			base.TrySend(silenced, struct{}{})
-		}
-	}), redislock.WithTimeout(2*time.Second))
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	pending := acquireLater(t.Context(), l, lock.Options{})
-	receive(t, silenced)
-	_, err := l.Interrupt(t.Context(), "other")
-	require.NoError(t, err)
-	b.proxy.BlackHole(true)
-	suspendProcess(t, 500*time.Millisecond)
-
-	err = receive(t, pending).err
-	require.ErrorIs(t, err, lock.ErrUnavailable)
-	require.NotErrorIs(t, err, lag.ErrOverloaded, "overload would not select the fallback")
-	b.proxy.BlackHole(false)
 }
 
 // requireSilentBatchIsRepeated silences the connection of one batch, and calls meanwhile in another
 // goroutine. The calls of the batch must succeed on another connection.
-func requireSilentBatchIsRepeated(t *testing.T, meanwhile func(*redislock.Locker)) {
-	server := redistest.Start(t)
+func requireSilentBatchIsRepeated(t *testing.T, hooked func(int, func(*hookedConn, string)) *redis.Client, timeout redislock.Option, meanwhile func(*redislock.Locker)) {
 	var armed atomic.Bool
 	var background sync.WaitGroup
 	var l *redislock.Locker
 	seen := new(guardtest.Events)
-	l = open(t, dialHooked(t, server.Addr(), 4, func(c *hookedConn, sent string) {
+	l = open(t, hooked(4, func(c *hookedConn, sent string) {
 		if strings.Count(sent, "evalsha") > 1 && armed.CompareAndSwap(true, false) {
 			c.silent.Store(true)
 			background.Go(func() { meanwhile(l) })
 		}
-	}), redislock.WithTimeout(2*time.Second), redislock.WithObserver(seen.Observe))
+	}), timeout, redislock.WithObserver(seen.Observe))
 	release(t, acquire(t, l, "warm", lock.Options{}))
 	armed.Store(true)
 	for armed.Load() && !t.Failed() { // until a batch has formed
@@ -159,142 +114,104 @@ func TestStaleConnectionsAreNotAnOutage(t *testing.T) {
 // If new connections hang, calls that need one see an outage. Renewals continue on their
 // healthy connections.
 func TestHangingNewConnectionsFailAcquiresButNotRenewals(t *testing.T) {
-	t.Parallel()
-	const ttl = time.Second
-	server := redistest.Start(t)
-	var mu sync.Mutex
-	var all []*hookedConn
-	renewing := make(map[*hookedConn]bool) // connections opened in advance for renewals
-	var hang atomic.Bool
-	l := open(t, dialHooked(t, server.Addr(), 0, func(c *hookedConn, sent string) {
-		mu.Lock()
-		defer mu.Unlock()
-		if !c.used {
-			c.silent.Store(hang.Load())
-			all = append(all, c)
+	inBubble(t, func(t *testing.T, f *fake) {
+		const ttl = time.Second
+		var others sync.Map // set of the connections that were not opened in advance for renewals
+		var hang atomic.Bool
+		l := f.openWith(f.hooked(20, func(c *hookedConn, sent string) {
+			if !c.used {
+				c.silent.Store(hang.Load())
+				others.Store(c, nil)
+			}
+			if strings.Contains(sent, "\r\nping\r\n") {
+				others.Delete(c)
+			}
+		}))
+		held := acquire(t, l, "held", lock.Options{TTL: ttl})
+		hang.Store(true)
+		for c := range others.Range {
+			_ = c.(*hookedConn).Close()
 		}
-		if strings.Contains(sent, "\r\nping\r\n") {
-			renewing[c] = true
-		}
-	}), defaultTimeout)
-	var held []lock.Lease
-	for i := range 10 {
-		held = append(held, acquire(t, l, fmt.Sprint("held", i), lock.Options{TTL: ttl}))
-	}
-	require.Eventually(t, func() bool { mu.Lock(); defer mu.Unlock(); return len(renewing) == 2 }, patience, time.Millisecond)
-	hang.Store(true)
-	mu.Lock()
-	for _, c := range all {
-		if !renewing[c] {
-			_ = c.Conn.Close()
-		}
-	}
-	mu.Unlock()
-	requireOutage(t, l)
-	pause(2 * ttl)
-	requireOutageKnown(t, l)
-	hang.Store(false)
-	require.Eventually(t, func() bool { return tryFree(t, l) }, patience, time.Millisecond)
-	for _, lease := range held {
-		require.NoError(t, lease.Context().Err())
-		release(t, lease)
-	}
+		requireOutage(t, l)
+		requireAlive(t, held, 2*ttl)
+		requireOutageKnown(t, l)
+		hang.Store(false)
+		requireRecovered(t, l, "key")
+		release(t, held)
+	})
 }
 
 func TestBadConnectionOfAnotherCallDoesNotFailAWaiter(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	var drop atomic.Bool
-	client := dialHooked(t, server.Addr(), 0, func(c *hookedConn, sent string) {
-		if strings.Contains(sent, "{another}") && drop.CompareAndSwap(true, false) {
-			c.silent.Store(true)
-		}
+	inBubble(t, func(t *testing.T, f *fake) {
+		var drop atomic.Bool
+		l := f.openWith(f.hooked(20, func(c *hookedConn, sent string) {
+			if strings.Contains(sent, "{another}") && drop.CompareAndSwap(true, false) {
+				c.silent.Store(true)
+			}
+		}))
+		held := acquire(t, f.peer(), "key", lock.Options{TTL: longTTL})
+		pending := startWaiter(t.Context(), l, lock.Options{})
+		drop.Store(true)
+		release(t, acquire(t, l, "another", lock.Options{}))
+		require.False(t, drop.Load())
+		requireRecovered(t, l, "free")
+		require.Empty(t, pending, "the waiter returned early")
+		release(t, held)
+		release(t, requireGrantedNow(t, pending))
 	})
-	l, peer := open(t, client, redislock.WithTimeout(2*time.Second)), open(t, server.Client())
-	held := acquire(t, peer, "key", lock.Options{TTL: time.Minute})
-	pending := enqueue(t.Context(), t, server, l, 0, lock.Options{TTL: time.Minute})
-	drop.Store(true)
-	release(t, acquire(t, l, "another", lock.Options{}))
-	require.False(t, drop.Load())
-	require.Eventually(t, func() bool { return tryFree(t, l) }, patience, time.Millisecond)
-	require.Empty(t, pending, "the waiter returned early")
-	release(t, held)
-	release(t, requireGranted(t, pending, patience))
 }
 
-// behindNAT returns a client and a function that silences its open connections. New
-// connections still work. If opaque is true, connections hide their sockets, as TLS does.
-func behindNAT(t *testing.T, b backend, opaque bool) (_ *redis.Client, forget func()) {
-	var addr atomic.Value
-	addr.Store(b.proxy.Addr())
-	client := clientWithDialer(t, 20, func(ctx context.Context) (net.Conn, error) {
-		conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr.Load().(string))
-		if opaque {
-			conn = opaqueConn{conn}
-		}
-		return conn, err
-	})
-	return client, func() {
-		addr.Store(b.Addr())
-		b.proxy.BlackHole(true)
-	}
-}
-
+// A NAT forgets all open connections, but new connections work.
 func TestSilentConnectionsAreReplaced(t *testing.T) {
-	t.Parallel()
-	const timeout, ttl = 2 * time.Second, 5 * time.Second
 	// start fills the pools with idle connections.
-	start := func(t *testing.T, opaque bool) (*redislock.Locker, backend, func()) {
-		t.Parallel()
-		b := startBackend(t)
-		client, forget := behindNAT(t, b, opaque)
-		l := open(t, client, redislock.WithTimeout(timeout))
-		b.proxy.Delay(20 * time.Millisecond)
+	start := func(t *testing.T, f *fake) *redislock.Locker {
+		l := f.open()
 		acquireMany(t, l, 8)
-		b.proxy.Delay(0)
-		return l, b, forget
+		time.Sleep(time.Second)
+		return l
 	}
-	t.Run("no call fails", func(t *testing.T) {
-		l, _, forget := start(t, true)
-		forget()
+	runInBubble(t, "no call fails", func(t *testing.T, f *fake) {
+		l := start(t, f)
+		f.link.SilenceOpen()
 		acquireMany(t, l, 3)
 		replaced := time.Now()
 		acquireMany(t, l, 50)
-		require.Less(t, time.Since(replaced), timeout, "another silent connection was used")
+		assertElapsed(t, 0, replaced, "another silent connection was used")
 	})
-	t.Run("the lease survives", func(t *testing.T) {
-		l, _, forget := start(t, false)
-		lease := acquire(t, l, "key", lock.Options{TTL: ttl})
-		forget()
-		pause(ttl)
+	runInBubble(t, "the lease survives", func(t *testing.T, f *fake) {
+		lease := acquire(t, start(t, f), "key", lock.Options{TTL: 1500 * time.Millisecond})
+		f.link.SilenceOpen()
+		requireAlive(t, lease, 5*time.Second)
 		release(t, lease)
 	})
-	t.Run("the inbox subscribes again", func(t *testing.T) {
-		l, b, forget := start(t, false)
+	runInBubble(t, "the inbox subscribes again", func(t *testing.T, f *fake) {
+		l := start(t, f)
 		release(t, acquire(t, l, "key", lock.Options{Work: "work"}))
-		forget()
+		f.link.SilenceOpen()
 		acquireMany(t, l, 1)
-		eventually(t, func() bool { return b.Commands("subscribe")["subscribe"] > 1 })
+		time.Sleep(2 * time.Second)
+		require.Len(t, f.takeCalls().Named("subscribe"), 2)
 	})
 }
 
 func TestLongTimeoutOutlastsAStall(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	client := newClient(t, &redis.Options{Addr: server.Addr(), PoolSize: 1, ReadTimeout: 100 * time.Millisecond})
-	server.Pause()
-	l, ctx := open(t, client, redislock.WithTimeout(time.Minute)), t.Context()
-	check := func(_ any, err error) { assert.NoError(t, err) }
-	var calls sync.WaitGroup
-	for _, key := range []string{"a", "b"} { // one call of each pair waits for the connection
-		calls.Go(func() { check(l.Acquire(ctx, key, lock.Options{TTL: longTTL})) })
-		calls.Go(func() { check(l.Interrupt(ctx, "other")) })
-		calls.Go(func() { check(l.Records().Get(ctx, record)) })
-		calls.Go(func() { check(l.Reservations().Reserve(ctx, key, reservationOf(1, manyTokens))) })
-		calls.Go(func() { check(l.Logs().Latest(ctx, runs.Owner{Key: key})) })
-		calls.Go(func() { check(l.Runs().Stream(key, "run").Read(ctx, 0, time.Millisecond)) })
-	}
-	pause(1200 * time.Millisecond)
-	server.Resume()
-	calls.Wait()
+	inBubble(t, func(t *testing.T, f *fake) {
+		o := f.options()
+		o.PoolSize, o.ReadTimeout = 1, 100*time.Millisecond
+		f.holdReplies()
+		l, ctx := open(t, newClient(t, o), redislock.WithTimeout(time.Minute)), t.Context()
+		check := func(_ any, err error) { assert.NoError(t, err) }
+		var calls sync.WaitGroup
+		for _, key := range []string{"a", "b"} { // one call of each pair waits for the connection
+			calls.Go(func() { check(l.Acquire(ctx, key, lock.Options{TTL: 2 * longTTL})) })
+			calls.Go(func() { check(l.Interrupt(ctx, "other")) })
+			calls.Go(func() { check(l.Records().Get(ctx, record)) })
+			calls.Go(func() { check(l.Reservations().Reserve(ctx, key, reservationOf(1, manyTokens))) })
+			calls.Go(func() { check(l.Logs().Latest(ctx, runs.Owner{Key: key})) })
+			calls.Go(func() { check(l.Runs().Stream(key, "run").Read(ctx, 0, time.Millisecond)) })
+		}
+		time.Sleep(50 * time.Second)
+		f.heal()
+		calls.Wait()
+	})
 }

@@ -5,16 +5,13 @@ import (
 	"fmt"
 	"net"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
-	"github.com/reqlock/reqlock/middleware"
 )
 
 // A backend is a server and a proxy in front of it.
@@ -35,49 +32,12 @@ type failure struct {
 	begin, over func(*testing.T, backend)
 }
 
-// check injects the failure into a service with the given pool size. log is the pattern of
-// the expected warning, or "" if the failure is harmless.
-func (f failure) check(t *testing.T, poolSize int, log string) {
-	b := startBackend(t)
-	timeout := defaultTimeout
-	if log == "" {
-		timeout = longTimeout
-	}
-	s := serveWith(t, dialPool(t, b.proxy.Addr(), poolSize), timeout, respondDone, middleware.WithTTL(time.Second))
-	s.post("warm").assertServed(t)
-	awaitWarm(t, 1, b.Server)
-	f.begin(t, b)
-	var all sync.WaitGroup
-	for i := range 20 { // three requests share a key, and the others have their own
-		all.Go(func() {
-			a := s.post(fmt.Sprint(min(17, i)))
-			if log == "" {
-				a.assertServed(t)
-			} else {
-				a.assertUnavailable(t)
-			}
-		})
-	}
-	all.Wait()
-	if f.over != nil {
-		f.over(t, b)
-	}
-	if log == "" {
-		require.Empty(t, s.warnings())
-		require.NotContains(t, s.log.String(), "available again")
-		return
-	}
-	s.awaitRecovery()
-	s.requireOneWarning(log)
-}
-
 var (
 	killed    = failure{"killed", func(_ *testing.T, b backend) { b.Kill() }, func(_ *testing.T, b backend) { b.Restart() }}
 	stopped   = failure{"stopped", func(_ *testing.T, b backend) { b.Pause() }, func(_ *testing.T, b backend) { b.Resume() }}
 	blackHole = failure{"black hole", func(_ *testing.T, b backend) { b.proxy.BlackHole(true) }, func(_ *testing.T, b backend) { b.proxy.BlackHole(false) }}
 	noReplies = failure{"replies lost", func(_ *testing.T, b backend) { b.proxy.DropReplies(true) }, func(_ *testing.T, b backend) { b.proxy.DropReplies(false) }}
 	refused   = failure{"refused", func(_ *testing.T, b backend) { b.proxy.Refuse(true); b.proxy.CutAll() }, func(_ *testing.T, b backend) { b.proxy.Refuse(false) }}
-	slow      = failure{"slow", func(_ *testing.T, b backend) { b.proxy.Delay(150 * time.Millisecond) }, func(_ *testing.T, b backend) { b.proxy.Delay(0) }}
 
 	restarted   = failure{"restarted", func(_ *testing.T, b backend) { b.Restart() }, nil}
 	cut         = failure{"connections cut", func(_ *testing.T, b backend) { b.proxy.CutAll() }, nil}
@@ -85,11 +45,9 @@ var (
 	replica     = configured("made a replica", "replicaof 127.0.0.1 1", "replicaof no one")
 	noScripts   = configured("scripts forbidden", "user default -@scripting", "user default +@all")
 
-	emptied             = failure{"emptied", func(t *testing.T, b backend) { require.NoError(t, b.Client().FlushAll(t.Context()).Err()) }, nil}
 	flushed             = failure{"scripts flushed", func(t *testing.T, b backend) { require.NoError(t, b.Client().ScriptFlush(t.Context()).Err()) }, nil}
 	clientsKilled       = failure{"clients killed", killClients("normal"), nil}
 	subscriptionsKilled = failure{"subscriptions killed", killClients("pubsub"), nil}
-	takenByAnother      = failure{"taken by another", takeHeld, nil}
 	busyScript          = failure{"busy with a script", runForever, func(t *testing.T, b backend) { require.NoError(t, b.Client().ScriptKill(t.Context()).Err()) }}
 )
 
@@ -122,10 +80,6 @@ func killClients(kind string) func(*testing.T, backend) {
 	return func(t *testing.T, b backend) {
 		require.NoError(t, b.Client().ClientKillByFilter(t.Context(), "TYPE", kind, "SKIPME", "yes").Err())
 	}
-}
-
-func takeHeld(t *testing.T, b backend) {
-	require.NoError(t, b.Client().Set(t.Context(), lockKey("/held"), "another", 0).Err())
 }
 
 func runForever(t *testing.T, b backend) {

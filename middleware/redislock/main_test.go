@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os/exec"
 	"slices"
 	"strconv"
 	"strings"
@@ -150,12 +149,6 @@ func acquireMany(t *testing.T, l lock.Locker, n int) {
 	all.Wait()
 }
 
-// suspendProcess stops this process for d, as a CPU limit does. The test must be isolated.
-func suspendProcess(t *testing.T, d time.Duration) {
-	script := fmt.Sprintf("kill -STOP $PPID; sleep %g; kill -CONT $PPID", d.Seconds())
-	assert.NoError(t, exec.Command("sh", "-c", script).Run())
-}
-
 // tryFree reports whether a free key can be acquired and released.
 func tryFree(t *testing.T, l *redislock.Locker) bool {
 	lease, err := l.Acquire(t.Context(), "free", lock.Options{TTL: outageTTL})
@@ -209,24 +202,6 @@ func requireAcquireFails(t *testing.T, l lock.Locker, key string, o lock.Options
 	_, err := l.Acquire(t.Context(), key, o)
 	requireUnavailable(t, err, watch.Stop())
 	return err
-}
-
-// requireUnlocked waits until key has been free for longer than a delayed command would
-// need to lock it.
-func requireUnlocked(t *testing.T, server *redistest.Server, key string) {
-	t.Helper()
-	var since time.Time
-	require.Eventually(t, func() bool {
-		switch n := server.Client().Exists(t.Context(), lockKey(key)).Val(); {
-		case n != 0:
-			since = time.Time{}
-		case since.IsZero():
-			since = time.Now()
-		default:
-			return time.Since(since) > 700*time.Millisecond
-		}
-		return false
-	}, patience, 10*time.Millisecond, "the lock was left behind")
 }
 
 // A grant is the result of a background Acquire, and the time of its return.
@@ -293,15 +268,6 @@ func enqueueBehind(ctx context.Context, t *testing.T, l *redislock.Locker, o loc
 	t.Helper()
 	grants := acquireLater(ctx, l, o)
 	awaitAhead(t, l, 2)
-	return grants
-}
-
-// enqueueLocally starts a call for "key" on l, which holds that key. The call waits behind
-// n other local waiters.
-func enqueueLocally(t *testing.T, l *redislock.Locker, n int) <-chan grant {
-	t.Helper()
-	grants := acquireLater(t.Context(), l, lock.Options{TTL: longTTL, Wait: time.Minute, MaxQueue: 1000})
-	awaitAhead(t, l, n+2)
 	return grants
 }
 

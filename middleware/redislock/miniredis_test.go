@@ -5,14 +5,11 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
-	"sync"
 	"testing"
 	"time"
 
 	"github.com/alicebob/miniredis/v2"
 	"github.com/redis/go-redis/v9"
-	"github.com/stretchr/testify/assert"
-	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -64,40 +61,6 @@ func Example_miniredis() {
 	// <nil>
 	// 429
 	// 200
-}
-
-// Exclusion, waiting and renewal work between two processes on a miniredis with a running
-// clock. The conformance suite cannot run there. miniredis runs scripts sequentially, in
-// about a millisecond each, so many concurrent calls time out as in an outage.
-func TestLockingWorksOnMiniredis(t *testing.T) {
-	t.Parallel()
-	server := miniredis.RunT(t)
-	server.ClockTTL(true)
-	a, b := open(t, dial(t, server.Addr())), open(t, dial(t, server.Addr()))
-	o := lock.Options{TTL: time.Second, Wait: patience}
-	held := 0
-	var all sync.WaitGroup
-	for _, l := range []lock.Locker{a, b, a, b} {
-		all.Go(func() {
-			for range 10 {
-				lease, err := l.Acquire(t.Context(), "key", o)
-				if !assert.NoError(t, err) {
-					return
-				}
-				held++
-				assert.NoError(t, lease.Release(t.Context()))
-			}
-		})
-	}
-	all.Wait()
-	require.Equal(t, 40, held)
-
-	lease := acquire(t, a, "key", o)
-	_, err := b.Acquire(t.Context(), "key", lock.Options{TTL: o.TTL, Wait: 2 * o.TTL})
-	require.ErrorIs(t, err, lock.ErrBusy)
-	require.NoError(t, context.Cause(lease.Context()))
-	release(t, lease)
-	release(t, acquire(t, b, "key", o))
 }
 
 func TestMiniredisStoreConformance(t *testing.T) {

@@ -3,17 +3,16 @@ package redislock_test
 import (
 	"context"
 	"errors"
+	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
-	"slices"
-	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/reservations"
-	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/reservationstest"
@@ -69,39 +68,40 @@ func recordCalls(t *testing.T, s records.Store) map[string]func() error {
 func requireFailFast(t *testing.T, calls map[string]func() error) {
 	t.Helper()
 	for name, call := range calls {
-		watch := testkit.StartStopwatch()
+		start := time.Now()
 		err := call()
-		requireUnavailable(t, err, watch.Stop())
+		requireUnavailable(t, err, time.Since(start))
 		require.NotErrorIs(t, err, reservations.ErrLapsed, name)
-		watch = testkit.StartStopwatch()
-		require.ErrorIs(t, call(), lock.ErrUnavailable, name)
-		require.Less(t, watch.Stop(), 100*time.Millisecond, name)
+		requireFailNow(t, map[string]func() error{name: call})
 	}
 }
 
-// requireCancelledCallsReturnTheCause cancels n calls while the proxy holds all commands. A
-// call that waits for a connection must return the context's cause. A command that was already
-// sent runs until it times out.
-func requireCancelledCallsReturnTheCause(t *testing.T, proxy *redistest.Proxy, n int, call func(ctx context.Context, i int) error) {
+// networkOutages are the ways in which a network can fail.
+var networkOutages = map[string]func(*fake){"silent": (*fake).silence, "refused": (*fake).disconnect}
+
+// requireCancelledCallsReturnTheCause cancels n calls while the link is silent. A call that waits for
+// a connection must return the context's cause. A command that was already sent runs until it times out.
+func requireCancelledCallsReturnTheCause(t *testing.T, f *fake, n int, call func(ctx context.Context, i int) error) {
 	t.Helper()
-	proxy.Hold(true)
-	defer proxy.Hold(false)
-	ctx, cancel := context.WithCancelCause(t.Context())
+	f.silence()
+	defer f.heal()
+	ctx := cancelAfter(t, 10*time.Millisecond)
 	errs := make(chan error, n)
 	for i := range n {
 		go func() { errs <- call(ctx, i) }()
+		settle()
 	}
-	cancel(errCancelled)
-	cancelled := 0
+	sent := 0
 	for range n {
-		if err := receive(t, errs); errors.Is(err, errCancelled) {
+		err := <-errs
+		if errors.Is(err, errCancelled) {
 			require.NotErrorIs(t, err, lock.ErrUnavailable)
-			cancelled++
 		} else {
 			require.ErrorIs(t, err, lock.ErrUnavailable)
+			sent++
 		}
 	}
-	require.Greater(t, cancelled, n/2)
+	require.LessOrEqual(t, sent, 2, "one call for each connection")
 }
 
 func TestRecordCallsTakeOneCommandAndKeysExpire(t *testing.T) {
@@ -134,137 +134,133 @@ func TestRecordCallsTakeOneCommandAndKeysExpire(t *testing.T) {
 }
 
 func TestRecordCallsFailFastDuringAnOutageAndRecover(t *testing.T) {
-	t.Parallel()
-	for _, f := range []failure{blackHole, refused} {
-		t.Run(f.name, func(t *testing.T) {
-			b := startBackend(t)
-			s := open(t, dial(t, b.proxy.Addr()), defaultTimeout).Records()
+	for name, begin := range networkOutages {
+		runInBubble(t, name, func(t *testing.T, f *fake) {
+			s := f.open().Records()
 			write(t, s, record, "data")
-			f.begin(t, b)
+			begin(f)
 			requireFailFast(t, recordCalls(t, s))
-			f.over(t, b)
-			require.Eventually(t, func() bool {
-				r, err := s.Get(t.Context(), record)
-				return err == nil && r.Data == "data"
-			}, patience, 10*time.Millisecond)
+			f.link.Cut()
+			f.heal()
+			time.Sleep(time.Second)
+			found, err := s.Get(t.Context(), record)
+			require.NoError(t, err)
+			require.Equal(t, "data", found.Data)
 		})
 	}
 }
 
 func TestCancelledRecordCallsReturnTheCause(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	s := open(t, dialPool(t, b.proxy.Addr(), 2), defaultTimeout).Records()
-	write(t, s, record, "data")
-	requireCancelledCallsReturnTheCause(t, b.proxy, 50, func(ctx context.Context, i int) (err error) {
-		if i%2 == 0 {
-			_, err = s.Get(ctx, record)
-		} else {
-			_, err = s.Claim(ctx, record, records.Claim{Fence: 2, Keep: time.Minute})
-		}
-		return err
+	inBubble(t, func(t *testing.T, f *fake) {
+		s := f.openWith(f.pool(2)).Records()
+		requireCancelledCallsReturnTheCause(t, f, 20, func(ctx context.Context, i int) (err error) {
+			if i%2 == 0 {
+				_, err = s.Get(ctx, record)
+			} else {
+				_, err = s.Claim(ctx, record, records.Claim{Fence: 2, Keep: time.Minute})
+			}
+			return err
+		})
 	})
 }
 
 // A claim gets no reply, and Drop fails during the same outage. The claim must be removed
 // soon after the recovery, so that retries do not find an unknown outcome for long.
 func TestClaimsAreDroppedAfterAnOutage(t *testing.T) {
-	t.Parallel()
-	masters := redistest.StartMasters(t, 3)
-	for name, servers := range map[string][]*redistest.Server{"single": masters[:1], "quorum": masters} {
-		t.Run(name, func(t *testing.T) {
-			proxies, addrs := quorumProxies(t, servers)
-			var s records.Store
-			if name == "single" {
-				s = open(t, dial(t, addrs[0]), defaultTimeout).Records()
-			} else {
-				s = openQuorum(t, addrs, defaultTimeout).Records()
-			}
-			id := records.ID{Key: name, Name: "name"}
-			write(t, s, records.ID{Key: name, Name: "warm"}, "data")
-			for _, proxy := range proxies {
-				proxy.DropReplies(true)
-			}
-			_, err := s.Claim(t.Context(), id, records.Claim{Fence: 7, Keep: time.Hour})
-			require.ErrorIs(t, err, lock.ErrUnavailable)
-			require.ErrorIs(t, s.Drop(t.Context(), id, 7), lock.ErrUnavailable)
-			for _, proxy := range proxies {
-				proxy.DropReplies(false)
-			}
-			for _, server := range servers {
-				require.Eventually(t, func() bool {
-					return strings.HasPrefix(server.Client().Get(t.Context(), "reqlock:{"+name+"}:replay:name").Val(), "d7 ")
-				}, patience, 10*time.Millisecond)
-			}
-			require.Eventually(t, func() bool {
-				found, err := s.Claim(t.Context(), id, records.Claim{Fence: 8, Keep: time.Hour})
-				return err == nil && found == nil
-			}, patience, 10*time.Millisecond)
-		})
-	}
+	onEachTopology(t, func(t *testing.T, q fakes) {
+		s := q.open().Records()
+		write(t, s, records.ID{Key: "key", Name: "warm"}, "data")
+		_, _ = s.Claim(t.Context(), records.ID{Key: "key", Name: "warm"}, records.Claim{Fence: 1, Keep: time.Hour})
+		q.each((*fake).holdReplies)
+		_, err := s.Claim(t.Context(), record, records.Claim{Fence: 7, Keep: time.Hour})
+		require.ErrorIs(t, err, lock.ErrUnavailable)
+		require.ErrorIs(t, s.Drop(t.Context(), record, 7), lock.ErrUnavailable)
+		q.each((*fake).heal)
+		time.Sleep(2 * time.Second)
+		for _, f := range q {
+			require.Regexp(t, "^d7 ", f.admin.Get(t.Context(), "reqlock:{key}:replay:name").Val())
+		}
+		found, err := s.Claim(t.Context(), record, records.Claim{Fence: 8, Keep: time.Hour})
+		require.NoError(t, err)
+		require.Nil(t, found)
+	})
 }
 
 func TestDelayedClaimAfterItsDropHasNoEffect(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	s := open(t, dial(t, b.proxy.Addr()), defaultTimeout).Records()
-	id := records.ID{Key: "key", Name: "name"}
-	write(t, s, records.ID{Key: "key", Name: "warm"}, "data")
-	m := b.Monitor(t)
-	b.proxy.Hold(true)
-	_, err := s.Claim(t.Context(), id, records.Claim{Fence: 7, Data: "the claim", Keep: time.Hour})
-	require.ErrorIs(t, err, lock.ErrUnavailable)
-	direct := open(t, b.Client()).Records()
-	require.NoError(t, direct.Drop(t.Context(), id, 7))
-	b.proxy.Hold(false)
-	require.Eventually(t, func() bool {
-		return slices.ContainsFunc(m.Calls().TopLevel(), func(c redistest.Call) bool { return strings.Contains(c.String(), "the claim") })
-	}, patience, 10*time.Millisecond, "the delayed claim did not arrive")
-	found, err := direct.Get(t.Context(), id)
-	require.NoError(t, err)
-	require.Nil(t, found)
-	found, err = direct.Claim(t.Context(), id, records.Claim{Fence: 8, Keep: time.Hour})
-	require.NoError(t, err)
-	require.Nil(t, found)
+	inBubble(t, func(t *testing.T, f *fake) {
+		s, direct := f.open().Records(), f.peer().Records()
+		write(t, s, records.ID{Key: "key", Name: "warm"}, "data")
+		f.silence()
+		_, err := s.Claim(t.Context(), record, records.Claim{Fence: 7, Data: "the claim", Keep: time.Hour})
+		require.ErrorIs(t, err, lock.ErrUnavailable)
+		require.NoError(t, direct.Drop(t.Context(), record, 7))
+		f.takeCalls()
+		f.heal()
+		settle()
+		require.Contains(t, fmt.Sprint(f.takeScripts()), "the claim", "the delayed claim did not arrive")
+		found, err := direct.Get(t.Context(), record)
+		require.NoError(t, err)
+		require.Nil(t, found)
+		found, err = direct.Claim(t.Context(), record, records.Claim{Fence: 8, Keep: time.Hour})
+		require.NoError(t, err)
+		require.Nil(t, found)
+	})
 }
 
 // Claims must expire, because their owner may have died.
 func TestClaimsExpire(t *testing.T) {
-	t.Parallel()
-	s := open(t, redistest.Start(t).Client()).Records()
-	found, err := s.Claim(t.Context(), record, records.Claim{Fence: 1, Keep: 50 * time.Millisecond})
-	require.NoError(t, err)
-	require.Nil(t, found)
-	require.Eventually(t, func() bool {
-		found, err := s.Claim(t.Context(), record, records.Claim{Fence: 2, Keep: time.Minute})
-		return err == nil && found == nil
-	}, patience, 5*time.Millisecond)
+	inBubble(t, func(t *testing.T, f *fake) {
+		s := f.open().Records()
+		isFree := func(fence uint64) bool {
+			found, err := s.Claim(t.Context(), record, records.Claim{Fence: fence, Keep: time.Minute})
+			require.NoError(t, err)
+			return found == nil
+		}
+		require.True(t, isFree(1))
+		time.Sleep(time.Minute - time.Millisecond)
+		require.False(t, isFree(2))
+		time.Sleep(time.Millisecond)
+		require.True(t, isFree(3))
+	})
 }
 
-// The ACL forbids a command that one script needs. Successful locks and reads between the
-// refused calls must not end the outage.
-func TestRefusedStoreCallsAreOneOutage(t *testing.T) {
+// The ACL forbids a command that one script needs.
+func TestForbiddenStoreCommandIsReportedWithAdvice(t *testing.T) {
 	t.Parallel()
-	for _, tt := range []struct{ command, refused, allowed string }{
-		{"getrange", "claim", "get"},
-		{"zadd", "reserve", "look"},
-		{"zcount", "reserve", "look"},
-	} {
-		t.Run(tt.command, func(t *testing.T) {
-			t.Parallel()
-			server, client := without(tt.command).start(t)
+	for command, refused := range map[string]string{"getrange": "claim", "zadd": "reserve", "zcount": "reserve"} {
+		t.Run(command, func(t *testing.T) {
+			server, client := without(command).start(t)
 			seen := new(guardtest.Events)
 			l := open(t, client(), redislock.WithObserver(seen.Observe))
 			reserve(t, open(t, server.Client()).Reservations(), "subject", reservationOf(1)) // makes Reserve call ZCOUNT
-			calls := recordCalls(t, l.Records())
-			calls["reserve"] = reservationCalls(t, l.Reservations(), "", "", "")["reserve"]
-			calls["look"] = func() error {
-				_, err := l.Reservations().Look(t.Context(), "other", reservationOf(1, manyTokens))
-				return err
-			}
-			require.ErrorIs(t, calls[tt.refused](), lock.ErrUnavailable)
+			require.ErrorIs(t, storeCalls(t, l)[refused](), lock.ErrUnavailable)
 			require.Regexp(t, "script"+aclAdvice, guardtest.Await[lock.BackendFailed](t, seen).Err)
-			for start := time.Now(); time.Since(start) < 3*time.Second; pause(10 * time.Millisecond) {
+		})
+	}
+}
+
+// storeCalls returns a function for each method of the record store and the reservation store.
+func storeCalls(t *testing.T, l *redislock.Locker) map[string]func() error {
+	calls := recordCalls(t, l.Records())
+	maps.Copy(calls, reservationCalls(t, l.Reservations(), "a", "b", "c"))
+	return calls
+}
+
+// The server refuses a command that one script needs. Successful locks and reads between the
+// refused calls must not end the outage.
+func TestRefusedStoreCallsAreOneOutage(t *testing.T) {
+	for _, tt := range []struct{ command, refused, allowed string }{
+		{"getrange", "claim", "get"},
+		{"zadd", "reserve", "look"},
+	} {
+		runInBubble(t, tt.command, func(t *testing.T, f *fake) {
+			seen := new(guardtest.Events)
+			l := f.open(redislock.WithObserver(seen.Observe))
+			f.refuse(tt.command, "NOPERM")
+			calls := storeCalls(t, l)
+			require.ErrorIs(t, calls[tt.refused](), lock.ErrUnavailable)
+			for range 5 {
+				time.Sleep(time.Second)
 				require.NoError(t, calls[tt.allowed]())
 				release(t, acquire(t, l, "key", lock.Options{}))
 			}

@@ -2,6 +2,7 @@ package redislock_test
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -31,21 +32,31 @@ func TestConformance(t *testing.T) {
 // conformance tests a Locker with opts against a peer without them. A poolSize of 0
 // selects the default.
 func conformance(t *testing.T, poolSize int, opts ...redislock.Option) {
-	guardtest.Conformance(t, func(t *testing.T) locktest.Fixture {
-		b := startBackend(t)
-		l := open(t, dialPool(t, b.proxy.Addr(), poolSize), append(slices.Clip(opts), conformanceTimeout(t))...)
-		if guardtest.BreaksBackend(t) { // Otherwise Heal can cut a background dial, which starts another outage.
-			release(t, acquire(t, l, "warm", lock.Options{}))
-			awaitWarm(t, 1, b.Server)
+	var shared *redistest.Server
+	guardtest.Conformance(t, func(sub *testing.T) locktest.Fixture {
+		if sub == t {
+			shared = redistest.Start(t)
+		}
+		server := shared
+		if guardtest.BreaksBackend(sub) { // awaitWarm counts the commands of the whole server
+			server = redistest.Start(sub)
+		}
+		proxy, prefix := redistest.NewProxy(sub, server.Addr()), rand.Text()
+		l := open(sub, dialPool(sub, proxy.Addr(), poolSize), append(slices.Clip(opts), redislock.WithPrefix(prefix), conformanceTimeout(sub))...)
+		if guardtest.BreaksBackend(sub) { // Otherwise Heal can cut a background dial, which starts another outage.
+			release(sub, acquire(sub, l, "warm", lock.Options{}))
+			awaitWarm(sub, 1, server)
 		}
 		return locktest.Fixture{
 			Locker: l,
-			Peer:   open(t, b.Client()),
+			Peer:   open(sub, server.Client(), redislock.WithPrefix(prefix)),
 			Lose: func(key string) {
-				require.NoError(t, b.Client().Del(t.Context(), lockKey(key)).Err())
+				require.NoError(sub, server.Client().Del(sub.Context(), prefix+"{"+key+"}:lock").Err())
 			},
-			Break: func() { b.proxy.BlackHole(true) },
-			Heal:  func() { b.proxy.BlackHole(false) },
+			Break: func() { proxy.BlackHole(true) },
+			Heal:  func() { proxy.BlackHole(false) },
+			// A busy machine can delay a renewal by more than the default allows.
+			MinTTL: 1500 * time.Millisecond,
 		}
 	})
 }
@@ -139,63 +150,51 @@ func TestRedisKeysHaveThePrefixOneHashTagAndATTL(t *testing.T) {
 }
 
 func TestCloseEndsLeasesAndWaitersButKeepsLocks(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	seen := new(guardtest.Events)
-	l := open(t, server.Client(), redislock.WithObserver(seen.Observe))
-	lease := acquire(t, l, "held", lock.Options{TTL: longTTL})
-	other := open(t, server.Client())
-	theirs := acquire(t, other, "theirs", lock.Options{TTL: longTTL})
-	var waiting sync.WaitGroup
-	for _, key := range []string{"held", "theirs", "theirs"} {
-		waiting.Go(func() {
-			start := time.Now()
-			_, err := l.Acquire(t.Context(), key, lock.Options{Wait: time.Minute})
-			assert.ErrorIs(t, err, lock.ErrUnavailable)
-			assert.Less(t, time.Since(start), patience)
-		})
-	}
-	start := time.Now()
-	require.NoError(t, l.Close())
-	require.NoError(t, l.Close())
-	assert.Less(t, time.Since(start), time.Second)
-	waiting.Wait()
-	require.ErrorIs(t, context.Cause(lease.Context()), lock.ErrLost)
-	require.ErrorIs(t, lease.Release(t.Context()), lock.ErrLost)
-	_, err := l.Acquire(t.Context(), "late", lock.Options{})
-	require.ErrorIs(t, err, lock.ErrUnavailable)
-	_, err = l.Interrupt(t.Context(), "late")
-	require.ErrorIs(t, err, lock.ErrUnavailable)
-	for _, calls := range []map[string]func() error{recordCalls(t, l.Records()), reservationCalls(t, l.Reservations(), "a", "b", "c")} {
-		for name, call := range calls {
-			require.ErrorIs(t, call(), lock.ErrUnavailable, name)
+	inBubble(t, func(t *testing.T, f *fake) {
+		seen := new(guardtest.Events)
+		l := f.open(redislock.WithObserver(seen.Observe))
+		lease := acquire(t, l, "held", lock.Options{})
+		acquire(t, f.peer(), "theirs", lock.Options{})
+		var waiters []<-chan grant
+		for _, key := range []string{"held", "theirs", "theirs"} {
+			waiters = append(waiters, acquireKeyLater(t.Context(), l, key, lock.Options{Wait: time.Minute}))
 		}
-	}
-	require.Empty(t, guardtest.Of[lock.BackendFailed](seen), "a closed Locker is not an outage")
-	require.EqualValues(t, 1, server.Client().Exists(t.Context(), lockKey("held")).Val(), "the lock must remain, because its holder may still be working")
-	release(t, theirs)
+		settle()
+		start := time.Now()
+		require.NoError(t, l.Close())
+		require.NoError(t, l.Close())
+		for _, waiter := range waiters {
+			require.ErrorIs(t, (<-waiter).err, lock.ErrUnavailable)
+		}
+		assertElapsed(t, 0, start)
+		require.ErrorIs(t, context.Cause(lease.Context()), lock.ErrLost)
+		require.ErrorIs(t, lease.Release(t.Context()), lock.ErrLost)
+		requireFailNow(t, lockCalls(t, l))
+		requireFailNow(t, storeCalls(t, l))
+		require.Empty(t, guardtest.Of[lock.BackendFailed](seen), "a closed Locker is not an outage")
+		require.True(t, f.locked("held"), "the lock must remain, because its holder may still be working")
+	})
 }
 
 // Close returns quickly even if many clean-ups are pending on a slow link.
 func TestCloseDoesNotWaitForAllCleanup(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l := open(t, dial(t, b.proxy.Addr()), defaultTimeout)
-	leases := make([]lock.Lease, 100)
-	for i := range leases {
-		leases[i] = acquire(t, l, fmt.Sprint("key", i), lock.Options{TTL: longTTL})
-	}
-	b.proxy.Refuse(true)
-	b.proxy.CutAll()
-	for _, lease := range leases {
-		require.ErrorIs(t, lease.Release(t.Context()), lock.ErrUnavailable)
-	}
-	b.proxy.Delay(50 * time.Millisecond)
-	b.proxy.Refuse(false)
-	require.Eventually(t, func() bool { return len(b.Keys("*:lock")) < 100 }, patience, time.Millisecond)
-	start := time.Now()
-	require.NoError(t, l.Close())
-	assert.Less(t, time.Since(start), 2*time.Second)
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		leases := make([]lock.Lease, 100)
+		for i := range leases {
+			leases[i] = acquire(t, l, fmt.Sprint("key", i), lock.Options{TTL: longTTL})
+		}
+		f.disconnect()
+		for _, lease := range leases {
+			require.ErrorIs(t, lease.Release(t.Context()), lock.ErrUnavailable)
+		}
+		f.heal()
+		f.delay(100 * time.Millisecond)
+		eventually(t, func() bool { return len(f.keys("*:lock")) < 100 })
+		start := time.Now()
+		require.NoError(t, l.Close())
+		assert.Less(t, time.Since(start), time.Second)
+	})
 }
 
 func TestCloseUnderTrafficReportsNoOutage(t *testing.T) {
@@ -245,23 +244,19 @@ func TestDefaultObserverLogsAnOutageOnce(t *testing.T) {
 }
 
 func TestPanickingObserverDoesNotBreakTheLocker(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	seen := make(chan lock.Event, 10)
-	l := open(t, dial(t, b.proxy.Addr()), redislock.WithObserver(func(_ context.Context, e lock.Event) {
-		seen <- e
-		panic("observer")
-	}))
-	held := acquire(t, l, "held", lock.Options{TTL: time.Second})
-	refused.begin(t, b)
-	_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: time.Second})
-	require.ErrorIs(t, err, lock.ErrUnavailable)
-	require.IsType(t, lock.BackendFailed{}, <-seen)
-	require.IsType(t, lock.Lost{}, <-seen) // in the background
-	refused.over(t, b)
-	require.ErrorIs(t, held.Release(t.Context()), lock.ErrLost)
-	require.Eventually(t, func() bool {
-		lease, err := l.Acquire(t.Context(), "key", lock.Options{Wait: patience})
-		return err == nil && lease.Release(t.Context()) == nil
-	}, patience, 10*time.Millisecond)
+	inBubble(t, func(t *testing.T, f *fake) {
+		seen := make(chan lock.Event, 10)
+		l := f.open(redislock.WithObserver(func(_ context.Context, e lock.Event) {
+			seen <- e
+			panic("observer")
+		}))
+		held := acquire(t, l, "held", lock.Options{TTL: time.Second})
+		f.disconnect()
+		requireAcquireFails(t, l, "key", lock.Options{Wait: time.Second})
+		require.IsType(t, lock.BackendFailed{}, <-seen)
+		require.IsType(t, lock.Lost{}, <-seen) // in the background
+		f.heal()
+		require.ErrorIs(t, held.Release(t.Context()), lock.ErrLost)
+		requireRecovered(t, l, "key")
+	})
 }

@@ -186,24 +186,19 @@ func reservationCalls(t *testing.T, s reservations.Store, settled, cancelled, re
 
 // Failed settlements and cancellations are completed after the recovery.
 func TestReservationCallsFailFastDuringAnOutageAndRecover(t *testing.T) {
-	t.Parallel()
-	for _, f := range []failure{blackHole, refused} {
-		t.Run(f.name, func(t *testing.T) {
-			b := startBackend(t)
-			s := open(t, dial(t, b.proxy.Addr()), defaultTimeout).Reservations()
+	for name, begin := range networkOutages {
+		runInBubble(t, name, func(t *testing.T, f *fake) {
+			s := f.open().Reservations()
 			settled, cancelled, renewed := reservationOf(100, manyTokens), reservationOf(200, manyTokens), reservationOf(400, manyTokens)
 			for _, r := range []reservations.Reservation{settled, cancelled, renewed} {
 				reserve(t, s, "subject", r)
 			}
-			f.begin(t, b)
+			begin(f)
 			requireFailFast(t, reservationCalls(t, s, settled.ID, cancelled.ID, renewed.ID))
-			f.over(t, b)
-			eventually(t, func() bool {
-				r := reservationOf(1, manyTokens, manySlots)
-				reply, err := s.Look(t.Context(), "subject", r)
-				// Redis may have run the two Reserve calls from the start of the outage.
-				return err == nil && reply.Standings[0].Spent >= 405+1 && reply.Standings[0].Spent <= 407+1 && reply.Standings[1].Spent <= 3+1
-			})
+			f.link.Cut()
+			f.heal()
+			time.Sleep(2 * time.Second)
+			requireSpent(t, s, "subject", 405, 1)
 			require.NoError(t, s.Settle(t.Context(), "subject", renewed.ID, 0))
 		})
 	}
@@ -263,21 +258,19 @@ func TestDelayedReserveAfterADeniedRetryHasNoEffect(t *testing.T) {
 }
 
 func TestCancelledSettleReturnsTheCauseAndIsCompletedLater(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	s := open(t, dialPool(t, b.proxy.Addr(), 2), defaultTimeout).Reservations()
-	var all []reservations.Reservation
-	for range 20 {
-		r := reservationOf(10, manyTokens)
-		reserve(t, s, "subject", r)
-		all = append(all, r)
-	}
-	requireCancelledCallsReturnTheCause(t, b.proxy, len(all), func(ctx context.Context, i int) error {
-		return s.Settle(ctx, "subject", all[i].ID, 1)
-	})
-	eventually(t, func() bool {
-		reply, err := s.Look(t.Context(), "subject", reservationOf(0, manyTokens, manySlots))
-		return err == nil && reply.Standings[0].Spent == 20 && reply.Standings[1].Spent == 1
+	inBubble(t, func(t *testing.T, f *fake) {
+		s := f.openWith(f.pool(2)).Reservations()
+		var all []reservations.Reservation
+		for range 20 {
+			r := reservationOf(10, manyTokens)
+			reserve(t, s, "subject", r)
+			all = append(all, r)
+		}
+		requireCancelledCallsReturnTheCause(t, f, len(all), func(ctx context.Context, i int) error {
+			return s.Settle(ctx, "subject", all[i].ID, 1)
+		})
+		time.Sleep(2 * time.Second)
+		requireSpent(t, s, "subject", 20, 0)
 	})
 }
 

@@ -7,11 +7,9 @@ import (
 	"io"
 	"log/slog"
 	"net/http"
-	"net/http/httptest"
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -20,7 +18,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -34,7 +35,8 @@ import (
 type service struct {
 	t      testing.TB
 	locks  *redislock.Locker
-	server *httptest.Server
+	client *http.Client
+	url    string
 	log    *syncBuffer
 }
 
@@ -74,7 +76,7 @@ func (s *service) awaitLog(text string) {
 // post sends a request with a body, and reads the response.
 func (s *service) post(key string) response {
 	watch := testkit.StartStopwatch()
-	a := sitetest.Post(s.server.Client(), s.server.URL+"/"+key, sitetest.Body("{}"), sitetest.Context(s.t.Context()))
+	a := sitetest.Post(s.client, s.url+"/"+key, sitetest.Body("{}"), sitetest.Context(s.t.Context()))
 	return response{a, watch.Stop()}
 }
 
@@ -85,6 +87,24 @@ func (s *service) postLater(key string) <-chan response {
 	return responses
 }
 
+// serve starts a service in the bubble, with a Locker on f.link.
+func (f *fake) serve(poolSize int, handler http.HandlerFunc, opts ...middleware.Option) *service {
+	s, guarded := newService(f.t, f.pool(poolSize), defaultTimeout, handler, opts...)
+	s.client, _ = bubble.Serve(f.t, &http.Server{Handler: guarded})
+	s.url = "http://pod"
+	settle()
+	return s
+}
+
+// newService returns a service without a server, and its guarded handler.
+func newService(t testing.TB, client *redis.Client, option redislock.Option, handler http.HandlerFunc, opts ...middleware.Option) (*service, http.Handler) {
+	s := &service{t: t, log: new(syncBuffer)}
+	observer := lock.LogTo(slog.New(slog.NewTextHandler(s.log, nil)))
+	s.locks = open(t, client, option, redislock.WithObserver(observer))
+	guard := httplock.New(s.locks, keyfuncs.Path, append([]middleware.Option{middleware.WithObserver(observer)}, opts...)...)
+	return s, guard(handler)
+}
+
 func serve(t testing.TB, client *redis.Client, handler http.HandlerFunc, opts ...middleware.Option) *service {
 	t.Helper()
 	return serveWith(t, client, longTimeout, handler, opts...)
@@ -93,11 +113,9 @@ func serve(t testing.TB, client *redis.Client, handler http.HandlerFunc, opts ..
 // serveWith is serve with an option for the Locker.
 func serveWith(t testing.TB, client *redis.Client, option redislock.Option, handler http.HandlerFunc, opts ...middleware.Option) *service {
 	t.Helper()
-	s := &service{t: t, log: new(syncBuffer)}
-	observer := lock.LogTo(slog.New(slog.NewTextHandler(s.log, nil)))
-	s.locks = open(t, client, option, redislock.WithObserver(observer))
-	guard := httplock.New(s.locks, keyfuncs.Path, append([]middleware.Option{middleware.WithObserver(observer)}, opts...)...)
-	s.server = sitetest.Serve(t, guard(handler), false)
+	s, guarded := newService(t, client, option, handler, opts...)
+	server := sitetest.Serve(t, guarded, false)
+	s.client, s.url = server.Client(), server.URL
 	return s
 }
 
@@ -161,40 +179,82 @@ func TestEvictionPolicyIsReportedOnce(t *testing.T) {
 	s.requireOneWarning("maxmemory-policy is volatile-lru.*noeviction")
 }
 
-// While Redis fails, clients get a 503 within a second. After the recovery, requests
-// succeed again. The log has one warning with the cause. A harmless failure causes no
-// error and no warning.
-func TestFailuresReturn503AndLogOneWarning(t *testing.T) {
-	t.Parallel()
-	failures := []struct {
-		failure
-		log string // pattern of the warning, or "" if the failure is harmless
+// requireOutcome sends concurrent requests during a failure, and then calls end. log is the pattern of the
+// one expected warning. If log is "", the failure is harmless, and must cause no error and no warning.
+func (s *service) requireOutcome(log string, end func()) {
+	var all sync.WaitGroup
+	for i := range 20 { // three requests share a key, and the others have their own
+		all.Go(func() {
+			a := s.post(fmt.Sprint(min(17, i)))
+			if log == "" {
+				a.assertServed(s.t)
+			} else {
+				a.assertUnavailable(s.t)
+			}
+		})
+	}
+	all.Wait()
+	end()
+	if log == "" {
+		require.Empty(s.t, s.warnings())
+		require.NotContains(s.t, s.log.String(), "available again")
+		return
+	}
+	s.awaitRecovery()
+	s.requireOneWarning(log)
+}
+
+// While the network fails, clients get a 503 within a second. After the recovery, requests succeed again.
+func TestNetworkFailuresReturn503AndLogOneWarning(t *testing.T) {
+	for _, tt := range []struct {
+		name  string
+		begin func(*fake)
+		log   string
 	}{
-		{slow, ""},
+		{"slow", func(f *fake) { f.delay(150 * time.Millisecond) }, ""},
+		{"refused", (*fake).disconnect, "connection refused"},
+		{"silent", (*fake).silence, "timeout|deadline exceeded"},
+		{"no replies", (*fake).holdReplies, "timeout"},
+	} {
+		for _, poolSize := range []int{2, 40} { // with and without shared round trips
+			runInBubble(t, fmt.Sprint(tt.name, ", pool of ", poolSize), func(t *testing.T, f *fake) {
+				s := f.serve(poolSize, respondDone)
+				s.post("warm").assertServed(t)
+				tt.begin(f)
+				s.requireOutcome(tt.log, f.heal)
+			})
+		}
+	}
+}
+
+// This is the previous test for the failures that need a real server.
+func TestServerFailuresReturn503AndLogOneWarning(t *testing.T) {
+	t.Parallel()
+	for _, f := range []struct {
+		failure
+		log string
+	}{
 		{flushed, ""},
-		{cut, ""},
 		{clientsKilled, ""},
 		{restarted, ""},
 		{killed, "EOF|reset|refused|broken pipe"},
-		{refused, "connect: connection refused"},
-		{stopped, "timeout"},
-		{blackHole, "timeout"},
-		{noReplies, "timeout"},
 		{outOfMemory, "OOM"},
 		{replica, "READONLY"},
 		{busyScript, "BUSY"},
 		{noScripts, "NOPERM"},
-	}
-	for _, f := range failures {
-		if testkit.Full {
-			t.Run(f.name, func(t *testing.T) {
-				t.Parallel()
-				f.check(t, 40, f.log) // half of the pool is for concurrent round trips
-			})
-		}
-		t.Run(f.name+", shared round trips", func(t *testing.T) {
+	} {
+		t.Run(f.name, func(t *testing.T) {
 			t.Parallel()
-			f.check(t, 2, f.log)
+			b := startBackend(t)
+			s := serveWith(t, dialPool(t, b.Addr(), 2), redislock.WithRestartGrace(0), respondDone)
+			s.post("warm").assertServed(t)
+			awaitWarm(t, 1, b.Server)
+			f.begin(t, b)
+			s.requireOutcome(f.log, func() {
+				if f.over != nil {
+					f.over(t, b)
+				}
+			})
 		})
 	}
 }
@@ -230,155 +290,102 @@ func TestUnusableServerLogsOneWarningWithTheCause(t *testing.T) {
 	}
 }
 
-// idleAfterPing counts the connections on which PING was the last command.
-func idleAfterPing(t *testing.T, b backend) int {
-	clients, err := b.Client().ClientList(t.Context()).Result()
-	require.NoError(t, err)
-	return strings.Count(clients, " cmd=ping ")
-}
-
 // A server that is out of memory renews leases and refuses new locks. The successful
 // renewals must not split that into several outages.
 func TestRenewalsDoNotEndAnOutOfMemoryOutage(t *testing.T) {
+	inBubble(t, func(t *testing.T, f *fake) {
+		seen := new(guardtest.Events)
+		l := f.open(redislock.WithObserver(seen.Observe))
+		held := acquire(t, l, "held", lock.Options{TTL: time.Second})
+		f.refuse("set", "OOM command not allowed")
+		for range 3 {
+			requireAcquireFails(t, l, "key", lock.Options{})
+			requireAlive(t, held, 2*time.Second)
+		}
+		require.Len(t, seen.All(), 1)
+		f.heal()
+		requireRecovered(t, l, "key")
+		guardtest.Await[lock.BackendRecovered](t, seen)
+	})
+}
+
+// A server that is out of memory renews a lease, and a replica does not. Closed connections cause no event.
+func TestRenewalOnAServerThatRefusesWrites(t *testing.T) {
 	t.Parallel()
 	b := startBackend(t)
-	started, finish := make(chan struct{}, 1), make(chan struct{})
-	s := serve(t, b.Client(), func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/held" {
-			started <- struct{}{}
-			<-finish
-		}
-		respondDone(w, r)
-	}, middleware.WithTTL(time.Second))
-	responded := s.postLater("held")
-	<-started
+	seen := new(guardtest.Events)
+	l := open(t, b.Client(), redislock.WithObserver(seen.Observe))
+	lease := acquire(t, l, "key", lock.Options{TTL: 3 * time.Second})
+	awaitWarm(t, 1, b.Server)
+	clientsKilled.begin(t, b)
 	outOfMemory.begin(t, b)
-	for i := range 3 {
-		s.post(fmt.Sprint(i)).assertUnavailable(t)
-		pause(1500 * time.Millisecond) // several renewals
-	}
-	s.requireOneWarning("OOM")
-	require.NotContains(t, s.log.String(), "available again")
-	close(finish)
-	(<-responded).assertServed(t)
+	left := func() time.Duration { return b.Client().PTTL(t.Context(), lockKey("key")).Val() }
+	require.True(t, b.Client().PExpire(t.Context(), lockKey("key"), longTTL).Val())
+	eventually(t, func() bool { return left() <= 3*time.Second })
+	require.Empty(t, seen.All())
 	outOfMemory.over(t, b)
-	s.awaitRecovery()
+
+	replica.begin(t, b)
+	require.ErrorIs(t, awaitEnd(t, lease), lock.ErrExpired)
 }
 
 // Requests succeed while the connection is up. The other requests get a 503, and none is
 // rejected as busy.
 func TestFlappingConnectionIsOneOutage(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	s := serve(t, dial(t, b.proxy.Addr()), respondDone)
-	s.post("warm").assertServed(t)
-	const clients = 3
-	var served, unavailable atomic.Int32
-	flapping, stop := context.WithCancel(t.Context())
-	defer stop()
-	var all sync.WaitGroup
-	for i := range clients {
-		all.Go(func() {
-			for flapping.Err() == nil {
-				a := s.post(fmt.Sprint(i))
-				switch {
-				case a.served():
-					served.Add(1)
-				case a.assertUnavailable(t):
-					unavailable.Add(1)
-				}
-				pause(5 * time.Millisecond)
-			}
-		})
-	}
-	for range 5 {
-		for _, count := range []*atomic.Int32{&unavailable, &served} {
-			before := count.Load()
-			b.proxy.Refuse(count == &unavailable)
-			b.proxy.CutAll()
-			eventually(t, func() bool { return count.Load() > before+clients })
+	inBubble(t, func(t *testing.T, f *fake) {
+		s := f.serve(20, respondDone)
+		for range 5 {
+			f.disconnect()
+			each(t, 3, func(i int) { s.post(fmt.Sprint(i)).assertUnavailable(t) })
+			f.heal()
+			time.Sleep(500 * time.Millisecond) // the circuit breaker closes, but the server has not recovered yet
+			each(t, 3, func(i int) { s.post(fmt.Sprint(i)).assertServed(t) })
 		}
-	}
-	stop()
-	all.Wait()
-	s.awaitRecovery()
-	s.requireOneWarning("")
+		s.awaitRecovery()
+		s.requireOneWarning("")
+	})
 }
 
 // If Redis fails while the handler runs, the lease either survives or ends within its TTL.
 // If the lease ends, the handler's context is cancelled and the client gets a 503.
 func TestFailuresWhileTheLockIsHeld(t *testing.T) {
-	t.Parallel()
-	failures := []struct {
-		failure
-		config string
-		lost   error // nil if the lease survives
+	const ttl = 3 * time.Second
+	for _, tt := range []struct {
+		name   string
+		begin  func(*fake)
+		lost   error         // nil if the lease survives
+		within time.Duration // the time until the response
 	}{
-		{restarted, "appendonly no", lock.ErrExpired},
-		{emptied, "", lock.ErrExpired},
-		{blackHole, "", lock.ErrExpired},
-		{replica, "", lock.ErrExpired},
-		{takenByAnother, "", lock.ErrStolen},
-		{restarted, "appendonly yes", nil},
-		{outOfMemory, "", nil},
-		{flushed, "", nil},
-		{clientsKilled, "", nil},
-		{slow, "", nil},
-	}
-	for _, f := range failures {
-		t.Run(strings.TrimSpace(f.name+" "+f.config), func(t *testing.T) {
-			t.Parallel()
-			ttl := time.Second
-			if f.lost == nil {
-				ttl = 3 * time.Second // outlasts a slow restart
-			}
-			b := startBackend(t, f.config)
-			started, finish := make(chan lock.Lease, 1), make(chan struct{})
-			s := serve(t, dial(t, b.proxy.Addr()), func(w http.ResponseWriter, r *http.Request) {
-				lease, _ := lock.From(r.Context())
-				started <- lease
-				select {
-				case <-finish:
+		{"restarted", (*fake).restart, lock.ErrExpired, ttl/3 + ttl/10},
+		{"emptied", (*fake).flushAll, lock.ErrExpired, ttl / 3},
+		{"silent", (*fake).silence, lock.ErrExpired, ttl},
+		{"taken by another", func(f *fake) { f.steal("/held") }, lock.ErrStolen, ttl / 3},
+		{"restarted with its data", (*fake).restartWithData, nil, 2 * ttl},
+		{"scripts flushed", (*fake).flushScripts, nil, 2 * ttl},
+		{"cut", func(f *fake) { f.link.Cut() }, nil, 2 * ttl},
+		{"slow", func(f *fake) { f.delay(300 * time.Millisecond) }, nil, 2*ttl + time.Second},
+	} {
+		runInBubble(t, tt.name, func(t *testing.T, f *fake) {
+			causes := make(chan error, 1)
+			s := f.serve(20, func(w http.ResponseWriter, r *http.Request) {
+				tt.begin(f)
+				if base.Sleep(r.Context(), 2*ttl) {
 					respondDone(w, r)
-				case <-r.Context().Done():
-				case <-t.Context().Done(): // otherwise a failed test cannot close its server
 				}
+				causes <- context.Cause(r.Context())
 			}, middleware.WithTTL(ttl))
-			responded := s.postLater("held")
-			var lease lock.Lease
-			select {
-			case lease = <-started:
-			case a := <-responded:
-				require.Fail(t, "the request was rejected", "%+v", a)
-			}
-			// The failure must come after the Locker's warm-up. Its two pings share a
-			// connection if the first has finished before the second starts.
-			require.Eventually(t, func() bool { return idleAfterPing(t, b) >= 1 }, patience, time.Millisecond)
-			f.begin(t, b)
-			if f.lost == nil {
-				select {
-				case a := <-responded:
-					require.Fail(t, "the response arrived before the handler finished", "%+v", a)
-				case <-time.After(ttl):
-				}
-				close(finish)
-				(<-responded).assertServed(t)
-				if f.name != restarted.name { // a renewal can fail during the restart
-					require.Empty(t, s.log.String())
-				}
-				require.Eventually(t, func() bool { return len(b.Keys("*:lock")) == 0 }, patience, time.Millisecond)
+			a := s.post("held")
+			require.Less(t, a.took, tt.within+time.Millisecond)
+			require.ErrorIs(t, <-causes, tt.lost)
+			if tt.lost == nil {
+				a.assertServed(t)
+				require.NotContains(t, s.log.String(), "lease lost")
+				require.False(t, f.locked("/held"))
 				return
 			}
-			start := time.Now()
-			a := <-responded
-			require.Less(t, time.Since(start), ttl+time.Second)
-			require.ErrorIs(t, context.Cause(lease.Context()), f.lost)
 			a.assertRejected(t, http.StatusServiceUnavailable, "lost")
-			s.awaitLog("reqlock: lease lost")
+			settle()
 			require.Equal(t, 1, strings.Count(s.log.String(), "reqlock: lease lost"), s.log)
-			if f.over != nil {
-				f.over(t, b)
-			}
 		})
 	}
 }

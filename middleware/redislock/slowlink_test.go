@@ -1,5 +1,3 @@
-//go:build full
-
 package redislock_test
 
 import (
@@ -10,102 +8,61 @@ import (
 	"testing"
 	"time"
 
+	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
-// These tests use most of a TTL or of the default timeout for latency. Their margins
-// are too small for a busy machine.
-
-// A lease whose TTL is shorter than a call's timeout is acquired, renewed and released
-// over a link with a round trip of a quarter of the TTL. A slow PING shows that the
-// machine was too busy to simulate that link. Such an attempt does not count.
+// The TTL is shorter than a call's timeout, and a round trip takes a quarter of the TTL.
 func TestShortTTLOverASlowLink(t *testing.T) {
-	const ttl, roundTrip = 200 * time.Millisecond, 50 * time.Millisecond
-	b := startBackend(t)
-	l, pings := open(t, dial(t, b.proxy.Addr())), dial(t, b.proxy.Addr())
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	require.NoError(t, pings.Ping(t.Context()).Err())
-	b.proxy.Delay(roundTrip / 2)
-	slowest := func(ctx context.Context) (d time.Duration) {
-		for ctx.Err() == nil {
-			start := time.Now()
-			assert.NoError(t, pings.Ping(t.Context()).Err())
-			d = max(d, time.Since(start))
-		}
-		return d
-	}
-	for range 30 {
-		held, cancel := context.WithTimeout(t.Context(), time.Second)
-		pinged := make(chan time.Duration, 1)
-		go func() { pinged <- slowest(held) }()
-		lease, err := l.Acquire(held, "key", lock.Options{TTL: ttl})
-		if err == nil {
-			select {
-			case <-held.Done():
-			case <-lease.Context().Done():
-			}
-			err = lease.Release(t.Context())
-		}
-		cancel()
-		d := <-pinged
-		requireUnlocked(t, b.Server, "key")
-		if d < ttl/2 {
-			require.NoError(t, err, "while a round trip took %v at most", d)
-			return
-		}
-	}
-	require.Fail(t, "the machine is too busy for a link of 50 ms")
+	inBubble(t, func(t *testing.T, f *fake) {
+		const ttl = 200 * time.Millisecond
+		l := f.open()
+		f.delay(ttl / 4)
+		lease := acquire(t, l, "key", lock.Options{TTL: ttl})
+		requireAlive(t, lease, 10*ttl)
+		release(t, lease)
+		require.False(t, f.locked("key"))
+	})
 }
 
-// A lease must still be renewed if it is handed off while its renewal is queued. With a
-// round trip of a fifth of the TTL, every lease has a queued renewal.
+// A round trip takes more than a third of the TTL, so each lease is always due. The other leases
+// occupy all senders, and the lease is handed off while its renewal is queued.
 func TestLocalHandoffDuringAPendingRenewalKeepsTheLease(t *testing.T) {
-	const ttl = 600 * time.Millisecond
-	b := startBackend(t)
-	l := open(t, dial(t, b.proxy.Addr()))
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	b.proxy.Delay(60 * time.Millisecond)
-	others := make(chan lock.Lease, 150)
-	for i := range cap(others) {
-		go func() {
-			lease, err := l.Acquire(t.Context(), fmt.Sprint("other", i), lock.Options{TTL: ttl, Wait: patience})
-			assert.NoError(t, err)
-			others <- lease
-		}()
-		pause(3 * time.Millisecond)
-	}
-	handoffs := 0
-	for round := 0; round < 4 || handoffs == 0; round++ {
-		require.Less(t, round, 40, "no local hand-off happened")
-		lease := acquire(t, l, "key", lock.Options{TTL: ttl, Wait: patience})
-		pending := enqueueBehind(t.Context(), t, l, lock.Options{TTL: ttl, Wait: patience})
-		release(t, lease)
-		next := requireGranted(t, pending, patience)
-		if next.Fence() == lease.Fence()+1 {
-			handoffs++
+	inBubble(t, func(t *testing.T, f *fake) {
+		o := lock.Options{TTL: 600 * time.Millisecond}
+		client := f.client()
+		client.AddHook(roundTripHook(func([]redis.Cmder) error {
+			time.Sleep(210 * time.Millisecond)
+			return nil
+		}))
+		l := f.openWith(client)
+		for i := range 4 {
+			acquireKeyLater(t.Context(), l, fmt.Sprint("other", i), o)
+			time.Sleep(30 * time.Millisecond)
 		}
-		requireAlive(t, next, 2*ttl)
-		release(t, next)
-	}
-	b.proxy.Delay(0) // otherwise the last releases would be too late on the few shared connections
-	each(t, cap(others), func(int) { assert.NoError(t, (<-others).Release(t.Context())) })
+		first, second := startWaiter(t.Context(), l, o), startWaiter(t.Context(), l, o)
+		lease := requireGranted(t, first, o.TTL)
+		settle()
+		release(t, lease)
+		next := requireGrantedNow(t, second)
+		require.Equal(t, lease.Fence()+1, next.Fence(), "the hand-off must be local")
+		requireAlive(t, next, 2*o.TTL)
+	})
 }
 
 // The Locker opens its first connection in advance.
 func TestWarmUpDoesNotTakeAConnectionFromTheFirstCalls(t *testing.T) {
 	for _, poolSize := range []int{1, 2, 10} {
-		t.Run(fmt.Sprint("pool of ", poolSize), func(t *testing.T) {
-			t.Parallel()
-			b := startBackend(t)
-			slow.begin(t, b)
+		runInBubble(t, fmt.Sprint("pool of ", poolSize), func(t *testing.T, f *fake) {
+			f.delay(300 * time.Millisecond)
 			seen := new(guardtest.Events)
-			acquireMany(t, open(t, dialPool(t, b.proxy.Addr(), poolSize), redislock.WithObserver(seen.Observe), defaultTimeout), 2*poolSize)
+			acquireMany(t, f.openWith(f.pool(poolSize), redislock.WithObserver(seen.Observe)), 2*poolSize)
 			require.Empty(t, seen.All())
 		})
 	}
@@ -113,15 +70,12 @@ func TestWarmUpDoesNotTakeAConnectionFromTheFirstCalls(t *testing.T) {
 
 // On this link, three round trips take longer than a call's timeout.
 func TestLockerRecoversFromACutOnASlowLink(t *testing.T) {
-	t.Parallel()
 	for _, poolSize := range []int{2, 20} {
-		t.Run(fmt.Sprint("pool of ", poolSize), func(t *testing.T) {
-			t.Parallel()
-			b := startBackend(t)
-			l := open(t, dialPool(t, b.proxy.Addr(), poolSize), defaultTimeout)
-			b.proxy.Delay(140 * time.Millisecond)
-			release(t, acquire(t, l, "warm", lock.Options{Wait: patience}))
-			b.proxy.CutAll()
+		runInBubble(t, fmt.Sprint("pool of ", poolSize), func(t *testing.T, f *fake) {
+			l := f.openWith(f.pool(poolSize))
+			f.delay(280 * time.Millisecond)
+			release(t, acquire(t, l, "warm", lock.Options{}))
+			f.link.Cut()
 			require.Eventually(t, func() bool {
 				lease, err := l.Acquire(t.Context(), "key", lock.Options{Wait: patience})
 				return err == nil && lease.Release(t.Context()) == nil
@@ -133,63 +87,61 @@ func TestLockerRecoversFromACutOnASlowLink(t *testing.T) {
 // The dial takes almost its whole timeout, and then the server does not reply. Every call
 // must return ErrUnavailable, not ErrBusy.
 func TestSlowDialToASilentServerFailsWithinASecond(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l := open(t, clientWithDialer(t, 2, func(ctx context.Context) (net.Conn, error) {
-		select {
-		case <-time.After(400 * time.Millisecond):
-			return net.Dial("tcp", b.proxy.Addr())
-		case <-ctx.Done():
-			return nil, ctx.Err()
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.openWith(f.clientWithDialer(2, func(ctx context.Context) (net.Conn, error) {
+			base.Sleep(ctx, 400*time.Millisecond)
+			return f.link.Dial(ctx, "tcp", f.addr)
+		}))
+		release(t, acquire(t, l, "warm", lock.Options{}))
+		f.holdReplies()
+		var all sync.WaitGroup
+		for i := range 200 {
+			all.Go(func() {
+				start := time.Now()
+				_, err := l.Acquire(t.Context(), fmt.Sprint("key", i/3), lock.Options{Wait: time.Duration(i%2) * 3 * time.Second})
+				assert.ErrorIs(t, err, lock.ErrUnavailable)
+				assert.Less(t, time.Since(start), time.Second)
+			})
+			time.Sleep(10 * time.Millisecond)
 		}
-	}), defaultTimeout)
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	blackHole.begin(t, b)
-	var all sync.WaitGroup
-	for i := range 400 {
-		all.Go(func() {
-			watch := testkit.StartStopwatch()
-			_, err := l.Acquire(t.Context(), fmt.Sprint("key", i/3), lock.Options{Wait: time.Duration(i%2) * 3 * time.Second})
-			assert.ErrorIs(t, err, lock.ErrUnavailable)
-			assert.Less(t, watch.Stop(), time.Second)
-		})
-		pause(5 * time.Millisecond)
-	}
-	all.Wait()
-	blackHole.over(t, b)
+		all.Wait()
+	})
 }
 
 // The late reply must not revive the lease, although Redis still has the lock.
 func TestLeaseIsInvalidIfItsReplyArrivesAfterTheTTL(t *testing.T) {
-	t.Parallel()
-	b := startBackend(t)
-	l := open(t, dial(t, b.proxy.Addr()), defaultTimeout)
-
 	const ttl = 600 * time.Millisecond
-	lease := acquire(t, l, "renewed", lock.Options{TTL: ttl})
-	// The renewal is sent at a third of the TTL and runs at two thirds. Its reply arrives
-	// after the TTL.
-	b.proxy.Delay(210 * time.Millisecond)
-	require.ErrorIs(t, awaitEnd(t, lease), lock.ErrExpired)
-	require.EqualValues(t, 1, b.Client().Exists(t.Context(), lockKey("renewed")).Val(), "Redis must have extended the lock")
-	require.ErrorIs(t, lease.Release(t.Context()), lock.ErrExpired)
-	require.ErrorIs(t, context.Cause(lease.Context()), lock.ErrExpired)
-	requireUnlocked(t, b.Server, "renewed")
+	onEachTopology(t, func(t *testing.T, q fakes) {
+		l := q.open()
+		lease := acquire(t, l, "renewed", lock.Options{TTL: ttl})
+		q.each(func(f *fake) { f.delay(ttl * 3 / 4) })
+		require.ErrorIs(t, awaitEnd(t, lease), lock.ErrExpired)
+		time.Sleep(ttl / 4)
+		require.True(t, q[0].locked("renewed"), "Redis must have extended the lock")
+		require.ErrorIs(t, lease.Release(t.Context()), lock.ErrExpired)
+	})
+}
 
-	// An acquire fails if the reply with its grant takes longer than the TTL.
-	b.proxy.Delay(100 * time.Millisecond)
-	requireAcquireFails(t, l, "acquired", lock.Options{TTL: ttl / 4})
-	requireUnlocked(t, b.Server, "acquired")
+// Redis still has the lock when the reply arrives, because the command was slow too.
+func TestAcquireFailsIfItsGrantTakesLongerThanTheTTL(t *testing.T) {
+	onEachTopology(t, func(t *testing.T, q fakes) {
+		l := q.open()
+		const roundTrip = 100 * time.Millisecond
+		q.each(func(f *fake) { f.link.Delay(roundTrip, latency) })
+		ttl := roundTrip * 9 / 10
+		if len(q) > 1 { // an acquire has two round trips
+			ttl += roundTrip
+		}
+		require.ErrorContains(t, requireAcquireFails(t, l, "key", lock.Options{TTL: ttl}), "after more than its TTL")
+	})
 }
 
 // Each reply takes three times the timeout. A new connection needs two such round trips.
 func TestRenewalHasUntilItsLeaseEnds(t *testing.T) {
-	t.Parallel()
 	const ttl = 4 * time.Second
-	b := startBackend(t)
-	l := open(t, dial(t, b.proxy.Addr()), redislock.WithTimeout(250*time.Millisecond))
-	awaitAcquire(t, l, "warm", lock.Options{}, patience)
-	lease := acquire(t, l, "key", lock.Options{TTL: ttl})
-	b.proxy.Delay(ttl / 10)
-	requireAlive(t, lease, 2*ttl)
+	onEachTopology(t, func(t *testing.T, q fakes) {
+		lease := acquire(t, q.open(redislock.WithTimeout(250*time.Millisecond)), "key", lock.Options{TTL: ttl})
+		q.each(func(f *fake) { f.delay(ttl / 5) })
+		requireAlive(t, lease, 2*ttl)
+	})
 }

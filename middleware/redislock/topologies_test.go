@@ -4,11 +4,13 @@ package redislock_test
 
 import (
 	"context"
+	"errors"
+	"fmt"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/redis/go-redis/v9"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit"
@@ -120,43 +122,29 @@ func TestQuorumReservations(t *testing.T) {
 	})
 }
 
-// Another local call sent an acquire for the same key before the outage was detected, and
-// still waits for the reply. New calls must not wait for that reply.
-func TestWaiterBehindAPendingAttemptFailsImmediatelyInAnOutage(t *testing.T) {
-	t.Parallel()
-	single := startBackend(t)
-	addrs := addrsOf(redistest.StartMasters(t, 3))
-	faulty := proxiesOf(t, addrs[:2]...)
-	for name, tt := range map[string]struct {
-		locks *redislock.Locker
-		begin func()
-	}{
-		"single": {open(t, dial(t, single.proxy.Addr()), defaultTimeout), func() { blackHole.begin(t, single) }},
-		"quorum": {openQuorum(t, []string{faulty[addrs[0]].Addr(), faulty[addrs[1]].Addr(), addrs[2]}, defaultTimeout), func() { faulty.blackHole(true) }},
-	} {
-		t.Run(name, func(t *testing.T) {
-			release(t, acquire(t, tt.locks, "first", lock.Options{}))
-			tt.begin()
-			startAcquire := func(key string, wait time.Duration) <-chan time.Duration {
-				took := make(chan time.Duration, 1)
-				go func() {
-					start := time.Now()
-					_, err := tt.locks.Acquire(t.Context(), key, lock.Options{Wait: wait})
-					assert.ErrorIs(t, err, lock.ErrUnavailable)
-					took <- time.Since(start)
-				}()
-				return took
-			}
-			first := startAcquire("first", 0)
-			time.Sleep(400 * time.Millisecond)
-			second := startAcquire("second", time.Minute)
-			<-first
-			for _, wait := range []time.Duration{0, time.Minute} {
-				require.Less(t, <-startAcquire("second", wait), 200*time.Millisecond)
-			}
-			require.Greater(t, <-second, 400*time.Millisecond, "the pending call returned before the later calls started")
-		})
+// See TestOnlyTheFirstCallOfAnOutageIsSlow. The test is serial because of its margin of 5 ms.
+func TestOnlyTheFirstCallOfAnOutageIsSlowOnSentinelAndCluster(t *testing.T) {
+	check := func(t *testing.T, client redis.UniversalClient, proxied proxySet) {
+		l := open(t, client, defaultTimeout)
+		for _, key := range []string{"first", "key"} { // on two different masters of the Cluster
+			release(t, acquire(t, l, key, lock.Options{}))
+		}
+		proxied.blackHole(true)
+		requireAcquireFails(t, l, "key", lock.Options{}) // the first call to each master is slow
+		requireOutage(t, l)
+		proxied.blackHole(false)
+		awaitAcquire(t, l, "key", lock.Options{TTL: outageTTL, Wait: patience}, 2*time.Second)
 	}
+	t.Run("sentinel", func(t *testing.T) {
+		sentinel := redistest.StartSentinel(t)
+		proxied := sentinelProxies(t, sentinel)
+		check(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = proxied.dial }), proxied)
+	})
+	t.Run("cluster", func(t *testing.T) {
+		cluster := redistest.StartCluster(t)
+		proxied := proxiesOf(t, cluster.Addrs()...)
+		check(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = proxied.dial }), proxied)
+	})
 }
 
 // TestMain checks that no goroutines remain.
@@ -180,5 +168,74 @@ func TestCloseDuringAnOutageReturnsInTime(t *testing.T) {
 		start := time.Now()
 		_ = l.Close()
 		require.Less(t, time.Since(start), 5*time.Second)
+	}
+}
+
+// Two masters die and restart empty, and then two others do. No call fails, no lease is
+// lost, and no two leases overlap.
+func TestQuorumSurvivesTheLossOfTwoOfFiveMasters(t *testing.T) {
+	const ttl = 2 * time.Second
+	servers := redistest.StartMasters(t, 5)
+	pods := make([]*redislock.Locker, 3)
+	for i := range pods {
+		pods[i] = openQuorum(t, addrsOf(servers), defaultTimeout)
+	}
+	w := startLoad(t, ttl, []string{"a", "b", "c"}, pods...)
+	w.awaitServed()
+	for _, dying := range [][]*redistest.Server{servers[:2], servers[3:]} {
+		for _, s := range dying {
+			s.Kill()
+		}
+		w.requireRecovered("free", time.Now(), pods...)
+		w.awaitServed()
+		for _, s := range dying {
+			s.Restart()
+		}
+		w.awaitServed()
+		pause(2 * ttl) // the restarted masters vote again after this time
+		w.awaitServed()
+	}
+	w.end(nil)
+	for key, all := range w.leases {
+		for _, held := range all {
+			require.NoError(t, held.lost, key)
+			require.NotErrorIs(t, held.released, lock.ErrLost, key) // a server may die during the release
+		}
+	}
+	require.NoError(t, errors.Join(w.down...))
+}
+
+// An acquire takes two commands and a release takes one. Only the fence counter remains
+// afterwards.
+func TestQuorumLockTakesThreeCommandsPerServer(t *testing.T) {
+	t.Parallel()
+	servers := redistest.StartMasters(t, 5)
+	l := openQuorum(t, addrsOf(servers))
+	// Servers outside the majority can reply after the call has returned.
+	awaitCalls := func(command string, want int64) {
+		for i, s := range servers {
+			require.Eventually(t, func() bool { return s.Commands(command)[command] == want }, patience, time.Millisecond, "server %d", i)
+		}
+	}
+	release(t, acquire(t, l, "warm", lock.Options{}))
+	awaitCalls("eval", 3)
+	var before []int64
+	var monitors []*redistest.Monitor
+	for _, s := range servers {
+		before = append(before, s.Commands("evalsha")["evalsha"])
+		monitors = append(monitors, s.Monitor(t))
+	}
+	require.Equal(t, slices.Repeat(before[:1], len(servers)), before)
+	const pairs = 5
+	for i := range int64(pairs) {
+		lease := acquire(t, l, "key", lock.Options{})
+		awaitCalls("evalsha", before[0]+3*i+2)
+		release(t, lease)
+		awaitCalls("evalsha", before[0]+3*i+3)
+	}
+	for i, m := range monitors {
+		require.Len(t, m.Stop().TopLevel().Named("evalsha", "eval"), 3*pairs, fmt.Sprint("server ", i))
+		// A tombstone remains if the process had not read a reply before it released.
+		require.Subset(t, []string{"reqlock:{key}:fence", "reqlock:{key}:tombstones"}, servers[i].Keys("*{key}*"))
 	}
 }
