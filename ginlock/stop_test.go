@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/gin-gonic/gin"
@@ -307,30 +308,31 @@ func TestRecoveryLogsNoHeadersOfAStoppedRequest(t *testing.T) {
 }
 
 func TestStreamEndsOnStopOrDisconnect(t *testing.T) {
-	t.Parallel()
 	for name, end := range map[string]func(*memlock.Locker, *http.Response){
 		"stop":       func(locks *memlock.Locker, _ *http.Response) { _, _ = locks.Interrupt(t.Context(), "u1") },
 		"disconnect": func(_ *memlock.Locker, resp *http.Response) { _ = resp.Body.Close() },
 	} {
 		t.Run(name, func(t *testing.T) {
-			locks, endedEarly := memlock.New(), make(chan bool, 1)
-			router := gin.New()
-			// c.Stream must notice a disconnect even if the context does not.
-			router.Use(func(c *gin.Context) { c.Request = c.Request.WithContext(context.WithoutCancel(c.Request.Context())) })
-			router.POST("/", ginlock.New(locks, user), func(c *gin.Context) {
-				deadline := time.Now().Add(10 * time.Second)
-				endedEarly <- c.Stream(func(io.Writer) bool {
-					c.SSEvent("", "token")
-					time.Sleep(time.Millisecond)
-					return time.Now().Before(deadline)
+			synctest.Test(t, func(t *testing.T) {
+				locks, endedEarly := memlock.New(), make(chan bool, 1)
+				router := gin.New()
+				// c.Stream must notice a disconnect even if the context does not.
+				router.Use(func(c *gin.Context) { c.Request = c.Request.WithContext(context.WithoutCancel(c.Request.Context())) })
+				router.POST("/", ginlock.New(locks, user), func(c *gin.Context) {
+					deadline := time.Now().Add(10 * time.Second)
+					endedEarly <- c.Stream(func(io.Writer) bool {
+						c.SSEvent("", "token")
+						time.Sleep(time.Millisecond)
+						return time.Now().Before(deadline)
+					})
 				})
+				srv := sitetest.Serve(t, router, false)
+				resp, err := srv.Client().Do(request(t, http.MethodPost, srv.URL, ""))
+				require.NoError(t, err)
+				defer resp.Body.Close()
+				end(locks, resp)
+				assert.True(t, receive(t, endedEarly, "the end of c.Stream"))
 			})
-			srv := sitetest.Serve(t, router, false)
-			resp, err := srv.Client().Do(request(t, http.MethodPost, srv.URL, ""))
-			require.NoError(t, err)
-			defer resp.Body.Close()
-			end(locks, resp)
-			assert.True(t, receive(t, endedEarly, "the end of c.Stream"))
 		})
 	}
 }

@@ -23,7 +23,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
-	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 func init() { gin.SetMode(gin.TestMode) }
@@ -47,19 +46,21 @@ var mountings = map[string]func(*middleware.Guard, http.HandlerFunc) http.Handle
 	},
 }
 
-// eachMounting runs test for every mounting, with the lock alone, with join and with replay.
+var features = map[string]func() middleware.Option{
+	"lock":   func() middleware.Option { return middleware.WithWait(0) },
+	"join":   func() middleware.Option { return middleware.WithJoin(join.New(nil)) },
+	"replay": withRecords,
+}
+
+// eachMounting runs test for every mounting and feature.
 func eachMounting(t *testing.T, h http.HandlerFunc, test func(*testing.T, http.Handler, *guardtest.Events)) {
 	t.Parallel()
 	for name, mount := range mountings {
-		for feature, option := range map[string]middleware.Option{
-			"lock":   middleware.WithWait(0),
-			"join":   middleware.WithJoin(join.New(nil)),
-			"replay": middleware.WithReplay(replay.New(nil, time.Hour, replay.WithUnkeyed(time.Minute))),
-		} {
+		for feature, option := range features {
 			t.Run(name+"/"+feature, func(t *testing.T) {
 				t.Parallel()
 				seen := new(guardtest.Events)
-				g := newGuard(t, memlock.New(), option, middleware.WithMaxHold(300*time.Millisecond), middleware.WithObserver(seen.Observe))
+				g := newGuard(t, memlock.New(), option(), middleware.WithMaxHold(300*time.Millisecond), middleware.WithObserver(seen.Observe))
 				test(t, mount(g, h), seen)
 			})
 		}
@@ -165,6 +166,25 @@ func TestInterruptEndsStalledUpload(t *testing.T) {
 	requireStatus(t, conn, http.StatusConflict)
 }
 
+func TestSlowHandlerKeepsItsConnection(t *testing.T) {
+	for name, mount := range mountings {
+		for feature, option := range features {
+			t.Run(name+"/"+feature, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					g := newGuard(t, memlock.New(), option(), middleware.WithMaxHold(time.Second), middleware.WithObserver(new(guardtest.Events).Observe))
+					srv := serve(t, http1, mount(g, func(w http.ResponseWriter, r *http.Request) {
+						readBody(w, r)
+						time.Sleep(time.Minute)
+					}))
+					resp := mustFetch(t, srv, func(r *http.Request) { r.Body = io.NopCloser(strings.NewReader("body")) })
+					assert.Equal(t, http.StatusGatewayTimeout, resp.StatusCode)
+					assert.False(t, resp.Close)
+				})
+			})
+		}
+	}
+}
+
 func writeUntilError(w http.ResponseWriter, _ *http.Request) {
 	for block := make([]byte, 64<<10); ; {
 		if _, err := w.Write(block); err != nil {
@@ -208,18 +228,6 @@ func TestStalledFollowerReleasesKey(t *testing.T) {
 	_, err := g.Interrupt(t.Context(), "u1")
 	require.NoError(t, err)
 	guardtest.Await[lock.Released](t, &seen)
-}
-
-func TestSlowHandlerKeepsItsConnection(t *testing.T) {
-	eachMounting(t, func(w http.ResponseWriter, r *http.Request) {
-		readBody(w, r)
-		<-r.Context().Done()
-		time.Sleep(600 * time.Millisecond) // longer than a stalled handler is given
-	}, func(t *testing.T, h http.Handler, _ *guardtest.Events) {
-		resp := mustFetch(t, serve(t, http1, h), func(r *http.Request) { r.Body = io.NopCloser(strings.NewReader("body")) })
-		assert.Equal(t, http.StatusGatewayTimeout, resp.StatusCode)
-		assert.False(t, resp.Close)
-	})
 }
 
 // httputil.ReverseProxy can read the body once more after its response has started. An error

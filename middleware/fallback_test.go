@@ -27,74 +27,75 @@ func TestMutualExclusionWhileThePrimaryFlaps(t *testing.T) {
 	const workers, rounds = 16, 60
 	for _, ahead := range []time.Duration{0, time.Hour, -time.Hour} {
 		t.Run(ahead.String(), func(t *testing.T) {
-			var seen guardtest.Events
-			primary, mem := guardtest.NewPrimary(ahead), memlock.New()
-			var routes []*middleware.Guard // guards with the same key
-			for range 2 {
-				routes = append(routes, newGuard(t, primary, middleware.WithFallback(mem), middleware.WithWait(time.Minute), middleware.WithObserver(seen.Observe)))
-			}
-
-			var mu sync.Mutex
-			running, last := 0, uint64(0)
-			handler := func(w http.ResponseWriter, r *http.Request) {
-				lease, _ := lock.From(r.Context())
-				mu.Lock()
-				running++
-				assert.Equal(t, 1, running, "concurrent handlers")
-				assert.Greater(t, lease.Fence(), last)
-				last = lease.Fence()
-				mu.Unlock()
-				for range rand.IntN(20) {
-					runtime.Gosched()
+			synctest.Test(t, func(t *testing.T) {
+				var seen guardtest.Events
+				primary, mem := guardtest.NewPrimary(ahead), memlock.New()
+				var routes []*middleware.Guard // guards with the same key
+				for range 2 {
+					routes = append(routes, newGuard(t, primary, middleware.WithFallback(mem), middleware.WithWait(time.Minute), middleware.WithObserver(seen.Observe)))
 				}
-				mu.Lock()
-				running--
-				mu.Unlock()
-				w.Header().Set("Content-Length", "0") // the response is complete even if the lease is lost
-				w.WriteHeader(http.StatusOK)
-			}
-			require.Equal(t, http.StatusOK, send(t, routes[0], handler).Code) // gives mem a first fence
 
-			var wg sync.WaitGroup
-			for i := range workers {
-				wg.Go(func() {
-					for range rounds {
-						send(t, routes[i%2], handler)
-					}
-				})
-			}
-			stop, flapped := make(chan struct{}), make(chan struct{})
-			go func() {
-				defer close(flapped)
-				for {
-					select {
-					case <-stop:
-						return
-					case <-time.After(rand.N(500 * time.Microsecond)):
-					}
-					primary.Fail(lock.ErrUnavailable)
-					if rand.IntN(2) == 0 {
-						primary.Forget()
-					}
-					time.Sleep(rand.N(500 * time.Microsecond))
-					primary.Fail(nil)
+				var mu sync.Mutex
+				running, last := 0, uint64(0)
+				handler := func(w http.ResponseWriter, r *http.Request) {
+					lease, _ := lock.From(r.Context())
+					mu.Lock()
+					running++
+					assert.Equal(t, 1, running, "concurrent handlers")
+					assert.Greater(t, lease.Fence(), last)
+					last = lease.Fence()
+					mu.Unlock()
+					time.Sleep(rand.N[time.Duration](3) * 100 * time.Microsecond)
+					mu.Lock()
+					running--
+					mu.Unlock()
+					w.Header().Set("Content-Length", "0") // the response is complete even if the lease is lost
+					w.WriteHeader(http.StatusOK)
 				}
-			}()
-			wg.Wait()
-			close(stop)
-			<-flapped
+				require.Equal(t, http.StatusOK, send(t, routes[0], handler).Code) // gives mem a first fence
 
-			underFallback := map[bool]int{}
-			for _, e := range guardtest.Of[lock.Acquired](&seen) {
-				underFallback[e.Fallback]++
-			}
-			assert.NotZero(t, underFallback[true])
-			assert.NotZero(t, underFallback[false])
-			for _, e := range guardtest.Of[lock.Denied](&seen) {
-				assert.Equal(t, "lost", e.Reason) // the fallback prevents every other denial
-			}
-			requireFree(t, mem)
-			assert.Zero(t, primary.Held())
+				var wg sync.WaitGroup
+				for i := range workers {
+					wg.Go(func() {
+						for range rounds {
+							send(t, routes[i%2], handler)
+						}
+					})
+				}
+				// All times are multiples of one step, so that faults and requests often coincide.
+				stop, flapped := make(chan struct{}), make(chan struct{})
+				go func() {
+					defer close(flapped)
+					for {
+						select {
+						case <-stop:
+							return
+						case <-time.After(rand.N[time.Duration](5) * 100 * time.Microsecond):
+						}
+						primary.Fail(lock.ErrUnavailable)
+						if rand.IntN(2) == 0 {
+							primary.Forget()
+						}
+						time.Sleep(rand.N[time.Duration](5) * 100 * time.Microsecond)
+						primary.Fail(nil)
+					}
+				}()
+				wg.Wait()
+				close(stop)
+				<-flapped
+
+				underFallback := map[bool]int{}
+				for _, e := range guardtest.Of[lock.Acquired](&seen) {
+					underFallback[e.Fallback]++
+				}
+				assert.NotZero(t, underFallback[true])
+				assert.NotZero(t, underFallback[false])
+				for _, e := range guardtest.Of[lock.Denied](&seen) {
+					assert.Equal(t, "lost", e.Reason) // the fallback prevents every other denial
+				}
+				requireFree(t, mem)
+				assert.Zero(t, primary.Held())
+			})
 		})
 	}
 }

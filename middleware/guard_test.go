@@ -10,12 +10,14 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -27,20 +29,22 @@ import (
 )
 
 func TestRequestsWithOneKeyAreSerialized(t *testing.T) {
-	var running, served atomic.Int32
-	g := newGuard(t, memlock.New(), middleware.WithWait(time.Minute))
-	srv := guarded(t, http1, g, func(http.ResponseWriter, *http.Request) {
-		assert.EqualValues(t, 1, running.Add(1), "concurrent handlers")
-		time.Sleep(time.Millisecond)
-		running.Add(-1)
-		served.Add(1)
+	synctest.Test(t, func(t *testing.T) {
+		var running, served atomic.Int32
+		g := newGuard(t, memlock.New(), middleware.WithWait(time.Minute))
+		srv := guarded(t, http1, g, func(http.ResponseWriter, *http.Request) {
+			assert.EqualValues(t, 1, running.Add(1), "concurrent handlers")
+			time.Sleep(time.Millisecond)
+			running.Add(-1)
+			served.Add(1)
+		})
+		var wg sync.WaitGroup
+		for range 30 {
+			wg.Go(func() { assert.NoError(t, fetch(srv).Err) })
+		}
+		wg.Wait()
+		assert.EqualValues(t, 30, served.Load())
 	})
-	var wg sync.WaitGroup
-	for range 30 {
-		wg.Go(func() { assert.NoError(t, fetch(srv).Err) })
-	}
-	wg.Wait()
-	assert.EqualValues(t, 30, served.Load())
 }
 
 func TestDifferentKeysRunConcurrently(t *testing.T) {
@@ -122,21 +126,26 @@ func TestKeyFuncLeavesTheBodyReadableAndTheRequestUnchanged(t *testing.T) {
 }
 
 func TestEvents(t *testing.T) {
-	var seen guardtest.Events
-	g := newGuard(t, memlock.New(), middleware.WithObserver(seen.Observe))
-	srv := guarded(t, http1, g, func(http.ResponseWriter, *http.Request) { time.Sleep(2 * time.Millisecond) })
-	mustFetch(t, srv)
+	synctest.Test(t, func(t *testing.T) {
+		var seen guardtest.Events
+		locks := memlock.New()
+		g := newGuard(t, locks, middleware.WithObserver(seen.Observe))
+		srv := guarded(t, http1, g, func(http.ResponseWriter, *http.Request) { time.Sleep(2 * time.Millisecond) })
+		earlier := hold(t, locks)
+		time.AfterFunc(time.Second, func() { _ = earlier.Release(t.Context()) })
+		mustFetch(t, srv)
 
-	released := guardtest.Await[lock.Released](t, &seen)
-	require.Len(t, seen.All(), 2)
-	acquired := seen.All()[0].(lock.Acquired)
-	assert.Equal(t, "u1", acquired.Key)
-	assert.NotZero(t, acquired.Fence)
-	assert.Positive(t, acquired.Wait)
-	assert.Equal(t, "u1", released.Key)
-	assert.Equal(t, acquired.Fence, released.Fence)
-	assert.GreaterOrEqual(t, released.Hold, 2*time.Millisecond)
-	assert.NoError(t, released.Err)
+		released := guardtest.Await[lock.Released](t, &seen)
+		require.Len(t, seen.All(), 2)
+		acquired := seen.All()[0].(lock.Acquired)
+		assert.Equal(t, "u1", acquired.Key)
+		assert.NotZero(t, acquired.Fence)
+		assert.Equal(t, time.Second, acquired.Wait)
+		assert.Equal(t, "u1", released.Key)
+		assert.Equal(t, acquired.Fence, released.Fence)
+		assert.Equal(t, 2*time.Millisecond, released.Hold)
+		assert.NoError(t, released.Err)
+	})
 }
 
 func TestContextEndsWhileWaiting(t *testing.T) {
@@ -240,21 +249,22 @@ func TestKeyFuncPanicPropagates(t *testing.T) {
 
 // A cancelled BaseContext is not a disconnect, so the client gets 503 and Retry-After.
 func TestServerCancellationRejectsAWaitingRequest(t *testing.T) {
-	closing := errors.New("closing")
-	base, end := context.WithCancelCause(context.Background())
-	seen := new(guardtest.Events)
-	locks := memlock.New()
-	srv := httptest.NewUnstartedServer(wrap(newGuard(t, locks, middleware.WithWait(time.Minute), middleware.WithObserver(seen.Observe)), nothing))
-	srv.Config.BaseContext = func(net.Listener) context.Context { return base }
-	srv.Start()
-	defer srv.Close()
-	held := hold(t, locks)
-	time.AfterFunc(50*time.Millisecond, func() { end(closing) })
-	resp := mustFetch(t, srv)
-	assert.Equal(t, http.StatusServiceUnavailable, resp.StatusCode)
-	assert.Equal(t, "1", resp.Header.Get("Retry-After"))
-	assert.Empty(t, guardtest.Of[lock.Abandoned](seen))
-	require.NoError(t, held.Release(t.Context()))
+	synctest.Test(t, func(t *testing.T) {
+		closing := errors.New("closing")
+		base, end := context.WithCancelCause(context.Background())
+		seen := new(guardtest.Events)
+		locks := memlock.New()
+		srv := httptest.NewUnstartedServer(wrap(newGuard(t, locks, middleware.WithWait(time.Minute), middleware.WithObserver(seen.Observe)), nothing))
+		srv.Config.BaseContext = func(net.Listener) context.Context { return base }
+		bubble.StartServer(t, srv)
+		held := hold(t, locks)
+		time.AfterFunc(50*time.Millisecond, func() { end(closing) })
+		resp := mustFetch(t, srv)
+		assert.Equal(t, http.StatusServiceUnavailable, resp.StatusCode)
+		assert.Equal(t, "1", resp.Header.Get("Retry-After"))
+		assert.Empty(t, guardtest.Of[lock.Abandoned](seen))
+		require.NoError(t, held.Release(t.Context()))
+	})
 }
 
 func TestFullResponseMemoryRejectsOnlyNewRequests(t *testing.T) {

@@ -15,12 +15,15 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
 // stopsWithin is the timeout for a handler to start or to stop.
@@ -83,26 +86,38 @@ func (h *stoppable) awaitStart(body string) {
 	}
 }
 
+// A redisOpener returns a new Locker on the same Redis for each call.
+type redisOpener func() *redislock.Locker
+
+func realRedis(t *testing.T) redisOpener {
+	server := redistest.Start(t)
+	return func() *redislock.Locker { return sitetest.OpenLocks(t, server) }
+}
+
+func redisInBubble(t *testing.T) redisOpener {
+	store := bubble.NewStore(t, bubble.Single)
+	return func() *redislock.Locker { return sitetest.OpenLinkedLocks(t, store.NewLink()) }
+}
+
 // servers starts n servers whose requests interrupt each other. The TTL is so long that a renewal
 // would deliver an interrupt too late for the test.
-func (h *stoppable) servers(n int, handler http.Handler, grace time.Duration, opts ...middleware.Option) (urls []string) {
+func (h *stoppable) servers(open redisOpener, n int, handler http.Handler, grace time.Duration, opts ...middleware.Option) (pods []*httptest.Server) {
 	t := h.t
-	server := redistest.Start(t)
 	for range n {
-		locks := sitetest.OpenLocks(t, server)
+		locks := open()
 		own := append([]middleware.Option{middleware.WithInterrupt(grace), middleware.WithJoin(join.New(locks)), middleware.WithTTL(time.Minute)}, opts...)
 		g, err := middleware.NewGuard(locks, user, own...)
 		require.NoError(t, err)
-		urls = append(urls, h.server(g, handler))
+		pods = append(pods, h.server(g, handler))
 	}
-	return urls
+	return pods
 }
 
 // server starts a server. Its cleanup ends the handlers first, so that a failed test does not hang.
-func (h *stoppable) server(g *middleware.Guard, handler http.Handler) (url string) {
-	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { g.Serve(w, r, handler) }))
-	h.t.Cleanup(func() { h.end(); s.Close() })
-	return s.URL
+func (h *stoppable) server(g *middleware.Guard, handler http.Handler) *httptest.Server {
+	s := serve(h.t, http1, wrap(g, handler.ServeHTTP))
+	h.t.Cleanup(h.end)
+	return s
 }
 
 type outcome struct {
@@ -113,7 +128,7 @@ type outcome struct {
 
 func (o outcome) survived() bool { return o.err == nil && o.status == http.StatusOK }
 
-func sendTo(ctx context.Context, url, body string, writes bool) <-chan outcome {
+func sendTo(ctx context.Context, pod *httptest.Server, body string, writes bool) <-chan outcome {
 	result := make(chan outcome, 1)
 	go func() {
 		ctx, cancel := context.WithTimeout(ctx, 4*stopsWithin)
@@ -122,7 +137,7 @@ func sendTo(ctx context.Context, url, body string, writes bool) <-chan outcome {
 		if writes {
 			changes = append(changes, sitetest.Set("X-Writes", "yes"))
 		}
-		resp := sitetest.Post(http.DefaultClient, url, changes...)
+		resp := sitetest.Post(pod.Client(), pod.URL, changes...)
 		if resp.Response == nil {
 			result <- outcome{err: resp.Err}
 			return
@@ -134,14 +149,14 @@ func sendTo(ctx context.Context, url, body string, writes bool) <-chan outcome {
 
 // Each request interrupts the previous one, in any process. The interrupted client sees a failure,
 // and handlers never overlap.
-func TestThousandInterrupts(t *testing.T) {
+func TestEachRequestInterruptsThePreviousOne(t *testing.T) {
 	h := newStoppable(t)
-	urls := h.servers(3, h, stopsWithin)
+	pods := h.servers(realRedis(t), 3, h, stopsWithin)
 	var before <-chan outcome
-	for i := range 1000 {
+	for i := range testkit.Size(100, 1000) {
 		body := fmt.Sprint("message ", i)
 		writes := i%2 == 0
-		now := sendTo(t.Context(), urls[rand.N(len(urls))], body, writes)
+		now := sendTo(t.Context(), pods[rand.N(len(pods))], body, writes)
 		h.awaitStart(body)
 		if before != nil {
 			got := <-before
@@ -158,58 +173,61 @@ func TestThousandInterrupts(t *testing.T) {
 }
 
 func TestNewRequestIsRejectedIfTheHandlerIgnoresTheInterrupt(t *testing.T) {
-	const grace = 300 * time.Millisecond
-	h := newStoppable(t)
-	stubborn := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		h.ServeHTTP(w, r.WithContext(context.WithoutCancel(r.Context())))
+	bubble.Test(t, func(t *testing.T) {
+		const grace = 300 * time.Millisecond
+		h := newStoppable(t)
+		stubborn := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			h.ServeHTTP(w, r.WithContext(context.WithoutCancel(r.Context())))
+		})
+		pods := h.servers(redisInBubble(t), 2, stubborn, grace)
+		first := sendTo(t.Context(), pods[0], "first", false)
+		h.awaitStart("first")
+		start := time.Now()
+		got := <-sendTo(t.Context(), pods[1], "second", false)
+		assert.Equal(t, http.StatusTooManyRequests, got.status)
+		assert.Equal(t, grace, time.Since(start))
+		h.end()
+		<-first
 	})
-	urls := h.servers(2, stubborn, grace)
-	first := sendTo(t.Context(), urls[0], "first", false)
-	h.awaitStart("first")
-	start := time.Now()
-	got := <-sendTo(t.Context(), urls[1], "second", false)
-	assert.Equal(t, http.StatusTooManyRequests, got.status)
-	assert.GreaterOrEqual(t, time.Since(start), grace)
-	assert.Less(t, time.Since(start), grace+time.Second)
-	h.end()
-	<-first
 }
 
 // Without a Sharer, an equal request waits for the key.
 func TestEqualRequestsDoNotInterruptEachOther(t *testing.T) {
 	for _, locks := range []string{"memlock", "redislock"} {
 		t.Run(locks, func(t *testing.T) {
-			h := newStoppable(t)
-			var l lock.Locker = memlock.New()
-			if locks == "redislock" {
-				l = sitetest.OpenLocks(t, redistest.Start(t))
-			}
-			g, err := middleware.NewGuard(l, user, middleware.WithInterrupt(stopsWithin), middleware.WithWait(stopsWithin))
-			require.NoError(t, err)
-			url := h.server(g, h)
-			first := sendTo(t.Context(), url, "hello", false)
-			h.awaitStart("hello")
-			equal := sendTo(t.Context(), url, "hello", false)
-			select {
-			case <-equal:
-				require.FailNow(t, "the equal request did not wait")
-			case started := <-h.began:
-				require.FailNow(t, "two handlers are running", started)
-			case <-time.After(300 * time.Millisecond):
-			}
-			another := sendTo(t.Context(), url, "other", false)
-			require.Equal(t, http.StatusConflict, (<-first).status)
-			require.Eventually(t, func() bool { // the equal request can start first, and is then interrupted too
-				select {
-				case started := <-h.began:
-					return started == "other"
-				default:
-					return false
+			bubble.Test(t, func(t *testing.T) {
+				h := newStoppable(t)
+				var l lock.Locker = memlock.New()
+				if locks == "redislock" {
+					l = redisInBubble(t)()
 				}
-			}, stopsWithin, time.Millisecond)
-			require.Contains(t, []int{http.StatusConflict, 0}, statusNow(equal))
-			h.end()
-			require.True(t, (<-another).survived())
+				g, err := middleware.NewGuard(l, user, middleware.WithInterrupt(stopsWithin), middleware.WithWait(stopsWithin))
+				require.NoError(t, err)
+				pod := h.server(g, h)
+				first := sendTo(t.Context(), pod, "hello", false)
+				h.awaitStart("hello")
+				equal := sendTo(t.Context(), pod, "hello", false)
+				select {
+				case <-equal:
+					require.FailNow(t, "the equal request did not wait")
+				case started := <-h.began:
+					require.FailNow(t, "two handlers are running", started)
+				case <-time.After(300 * time.Millisecond):
+				}
+				another := sendTo(t.Context(), pod, "other", false)
+				require.Equal(t, http.StatusConflict, (<-first).status)
+				require.Eventually(t, func() bool { // the equal request can start first, and is then interrupted too
+					select {
+					case started := <-h.began:
+						return started == "other"
+					default:
+						return false
+					}
+				}, stopsWithin, time.Millisecond)
+				require.Contains(t, []int{http.StatusConflict, 0}, statusNow(equal))
+				h.end()
+				require.True(t, (<-another).survived())
+			})
 		})
 	}
 }
@@ -227,10 +245,10 @@ func statusNow(result <-chan outcome) int {
 // A request whose body cannot be buffered is not equal to any other request.
 func TestRequestsWithUnbufferedBodiesInterruptEachOther(t *testing.T) {
 	h := newStoppable(t)
-	urls := h.servers(2, h, stopsWithin, middleware.WithMaxBody(4))
-	first := sendTo(t.Context(), urls[0], "too long", false)
+	pods := h.servers(realRedis(t), 2, h, stopsWithin, middleware.WithMaxBody(4))
+	first := sendTo(t.Context(), pods[0], "too long", false)
 	h.awaitStart("too long")
-	second := sendTo(t.Context(), urls[1], "too long", false)
+	second := sendTo(t.Context(), pods[1], "too long", false)
 	h.awaitStart("too long")
 	require.Equal(t, http.StatusConflict, (<-first).status)
 	h.end()
@@ -242,12 +260,12 @@ func TestOnlyTheNewestInterruptingRequestRuns(t *testing.T) {
 	h := newStoppable(t)
 	stops := make(chan struct{})
 	slow := h.until(stops)
-	urls := h.servers(3, slow, stopsWithin)
-	first := sendTo(t.Context(), urls[0], "0", false)
+	pods := h.servers(realRedis(t), 3, slow, stopsWithin)
+	first := sendTo(t.Context(), pods[0], "0", false)
 	h.awaitStart("0")
-	second := sendTo(t.Context(), urls[1], "1", false)
+	second := sendTo(t.Context(), pods[1], "1", false)
 	require.Eventually(t, func() bool { return h.running.Load() == 0 }, stopsWithin, time.Millisecond) // the first handler was interrupted
-	third := sendTo(t.Context(), urls[2], "2", false)
+	third := sendTo(t.Context(), pods[2], "2", false)
 	require.Equal(t, http.StatusConflict, (<-second).status)
 	close(stops)
 	require.Equal(t, http.StatusConflict, (<-first).status)
@@ -273,10 +291,10 @@ func TestNewestRequestRunsWhenSomeRequestsAreEqual(t *testing.T) {
 				}
 				g, err := middleware.NewGuard(l, user, middleware.WithInterrupt(stopsWithin), middleware.WithWait(stopsWithin))
 				require.NoError(t, err)
-				url := h.server(g, slow)
+				pod := h.server(g, slow)
 				var result [3]<-chan outcome
 				for i, body := range bodies {
-					result[i] = sendTo(t.Context(), url, body, false)
+					result[i] = sendTo(t.Context(), pod, body, false)
 					if i == 0 {
 						h.awaitStart(body)
 					} else {

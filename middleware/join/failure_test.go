@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -30,52 +31,52 @@ func (s *site) sendTimed() (*visitor, func() time.Duration) {
 
 // A request that arrives later is also rejected later.
 func TestEachRequestIsRejectedAfterItsOwnWait(t *testing.T) {
-	t.Parallel()
 	const wait = 300 * time.Millisecond
 	eachProtocol(t, func(t *testing.T, p setup) {
-		p.guard = append(p.guard, middleware.WithWait(wait))
-		s := serve(t, p)
-		release := s.hold()
-		defer release()
-		start := time.Now()
-		var all []*visitor
-		var took []func() time.Duration
-		for i := range 3 {
-			v, d := s.sendTimed()
-			all, took = append(all, v), append(took, d)
-			require.Eventually(t, func() bool { return time.Since(start) > time.Duration(i+1)*wait/4 }, patience, time.Millisecond)
-		}
-		for i, v := range all {
-			assert.GreaterOrEqual(t, took[i](), wait)
-			assert.Equal(t, http.StatusTooManyRequests, v.head().StatusCode)
-			seconds, err := strconv.Atoi(v.head().Header.Get("Retry-After"))
-			assert.NoError(t, err)
-			assert.GreaterOrEqual(t, seconds, 1)
-			assert.Empty(t, v.role())
-		}
-		s.awaitViewers(0)
+		synctest.Test(t, func(t *testing.T) {
+			p.guard = append(p.guard, middleware.WithWait(wait))
+			s := serve(t, p)
+			release := s.hold()
+			defer release()
+			var all []*visitor
+			var took []func() time.Duration
+			for range 3 {
+				v, d := s.sendTimed()
+				all, took = append(all, v), append(took, d)
+				time.Sleep(wait / 4)
+			}
+			for i, v := range all {
+				assert.Equal(t, wait, took[i]())
+				assert.Equal(t, http.StatusTooManyRequests, v.head().StatusCode)
+				seconds, err := strconv.Atoi(v.head().Header.Get("Retry-After"))
+				assert.NoError(t, err)
+				assert.GreaterOrEqual(t, seconds, 1)
+				assert.Empty(t, v.role())
+			}
+			s.awaitViewers(0)
+		})
 	})
 }
 
 func TestFollowerBecomesLeaderWhenTheLeadersWaitEnds(t *testing.T) {
-	t.Parallel()
 	const wait = time.Second
 	eachProtocol(t, func(t *testing.T, p setup) {
-		p.guard = append(p.guard, middleware.WithWait(wait))
-		s := serve(t, p)
-		release := s.hold()
-		start := time.Now()
-		leader := s.send(s.get("leader"))
-		s.awaitWaiters(1)
-		require.Eventually(t, func() bool { return time.Since(start) > wait*3/4 }, patience, time.Millisecond)
-		follower := s.join(1)[0]
-		assert.Equal(t, http.StatusTooManyRequests, leader.head().StatusCode)
-		release()
-		c := s.next()
-		c.write("after all")
-		c.end()
-		assert.Equal(t, "after all", follower.whole())
-		assert.NotEqual(t, "joined", follower.role())
+		synctest.Test(t, func(t *testing.T) {
+			p.guard = append(p.guard, middleware.WithWait(wait))
+			s := serve(t, p)
+			release := s.hold()
+			leader := s.send(s.get("leader"))
+			s.awaitWaiters(1)
+			time.Sleep(wait * 3 / 4)
+			follower := s.join(1)[0]
+			assert.Equal(t, http.StatusTooManyRequests, leader.head().StatusCode)
+			release()
+			c := s.next()
+			c.write("after all")
+			c.end()
+			assert.Equal(t, "after all", follower.whole())
+			assert.NotEqual(t, "joined", follower.role())
+		})
 	})
 }
 

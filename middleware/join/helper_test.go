@@ -18,6 +18,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
@@ -41,7 +42,6 @@ func eachProtocol(t *testing.T, test func(t *testing.T, p setup)) {
 type setup struct {
 	http2   bool
 	locker  *redislock.Locker // Locker for sharing with other sites; nil: a private memlock
-	timeout time.Duration     // timeout of the Lockers that servePods opens; 0: the default
 	sharer  []join.Option
 	guard   []middleware.Option
 	key     keyfuncs.Func                   // nil: the header X-User
@@ -97,13 +97,8 @@ func startServer(t *testing.T, p setup, h http.Handler) *httptest.Server {
 	if p.start != nil {
 		p.start(server)
 	}
-	if p.http2 {
-		server.EnableHTTP2 = true
-		server.StartTLS()
-	} else {
-		server.Start()
-	}
-	t.Cleanup(server.Close)
+	server.EnableHTTP2 = p.http2
+	bubble.StartServer(t, server)
 	return server
 }
 

@@ -16,8 +16,8 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
-	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -39,17 +39,18 @@ func (l unavailableLocker) Acquire(ctx context.Context, key string, o lock.Optio
 }
 
 func TestFollowersAreNotRejectedAsBusyInAnOutage(t *testing.T) {
-	t.Parallel()
-	for _, wait := range []time.Duration{0, 300 * time.Millisecond} {
-		p := setup{guard: []middleware.Option{middleware.WithWait(wait)}}
-		s := serve(t, p)
-		s.locks.Locker = unavailableLocker{s.locks.Locker}
-		a := s.send(s.get("leader"))
-		s.awaitViewers(1)
-		b := s.send(s.get("f"))
-		assert.Equal(t, 503, a.head().StatusCode)
-		assert.Equal(t, 503, b.head().StatusCode, "wait %v", wait)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for _, wait := range []time.Duration{0, 300 * time.Millisecond} {
+			p := setup{guard: []middleware.Option{middleware.WithWait(wait)}}
+			s := serve(t, p)
+			s.locks.Locker = unavailableLocker{s.locks.Locker}
+			a := s.send(s.get("leader"))
+			s.awaitViewers(1)
+			b := s.send(s.get("f"))
+			assert.Equal(t, 503, a.head().StatusCode)
+			assert.Equal(t, 503, b.head().StatusCode, "wait %v", wait)
+		}
+	})
 }
 
 // slowLocker delays every Acquire.
@@ -61,37 +62,39 @@ func (l slowLocker) Acquire(ctx context.Context, key string, o lock.Options) (lo
 }
 
 func TestFollowerWithZeroWaitJoinsDuringAcquire(t *testing.T) {
-	s := serve(t, setup{guard: []middleware.Option{middleware.WithWait(0)}})
-	s.locks.Locker = slowLocker{s.locks.Locker}
-	first := s.send(s.get("first"))
-	s.awaitViewers(1)
-	second := s.send(s.get("second"))
-	s.awaitViewers(2)
-	c := s.next()
-	c.write("answer")
-	c.end()
-	assert.Equal(t, []string{"answer", "answer"}, readAll([]*visitor{first, second}))
+	synctest.Test(t, func(t *testing.T) {
+		s := serve(t, setup{guard: []middleware.Option{middleware.WithWait(0)}})
+		s.locks.Locker = slowLocker{s.locks.Locker}
+		first := s.send(s.get("first"))
+		s.awaitViewers(1)
+		second := s.send(s.get("second"))
+		s.awaitViewers(2)
+		c := s.next()
+		c.write("answer")
+		c.end()
+		assert.Equal(t, []string{"answer", "answer"}, readAll([]*visitor{first, second}))
+	})
 }
 
 func TestFollowerSurvivesAStallOfRedis(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	all := servePods(t, setup{}, server.Addr(), server.Addr())
-	leader, follower, c := all.share(server)
-	c.write("before")
-	follower.reads("before")
-	go func() { _, _ = leader.rest() }()
+	bubble.Test(t, func(t *testing.T) {
+		all, links := servePodsInBubble(t, setup{}, 2)
+		leader, follower, c := all.shareInBubble()
+		c.write("before")
+		follower.reads("before")
+		go func() { _, _ = leader.rest() }()
 
-	server.Pause()
-	stall := time.After(2 * time.Second)
-	chunks := sitetest.ChatChunks(5000)
-	for part := range slices.Chunk(chunks, 100) {
-		c.write(sitetest.Events(part))
-	}
-	c.end()
-	<-stall
-	server.Resume()
-	assert.True(t, follower.whole() == sitetest.Events(chunks))
+		for _, link := range links {
+			link.Silence()
+			time.AfterFunc(2*time.Second, link.Resume)
+		}
+		chunks := sitetest.ChatChunks(5000)
+		for part := range slices.Chunk(chunks, 100) {
+			c.write(sitetest.Events(part))
+		}
+		c.end()
+		assert.True(t, follower.whole() == sitetest.Events(chunks))
+	})
 }
 
 // A leaderFinder calls found when Acquire finds an equal request in another process.
@@ -109,22 +112,21 @@ func (l leaderFinder) Acquire(ctx context.Context, key string, o lock.Options) (
 }
 
 func TestDuplicateReachesItsLeaderAfterAStall(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	proxy := redistest.NewProxy(t, server.Addr())
-	first := servePods(t, setup{}, server.Addr())[0]
-	second := servePods(t, setup{guard: []middleware.Option{middleware.WithOutageWait(patience)}}, proxy.Addr())[0]
-	second.locks.Locker = leaderFinder{second.locks.Locker, sync.OnceFunc(func() {
-		proxy.Hold(true)
-		time.AfterFunc(2*time.Second, func() { proxy.Hold(false) })
-	})}
+	bubble.Test(t, func(t *testing.T) {
+		all, links := servePodsInBubble(t, setup{guard: []middleware.Option{middleware.WithOutageWait(patience)}}, 2)
+		first, second := all[0], all[1]
+		second.locks.Locker = leaderFinder{second.locks.Locker, sync.OnceFunc(func() {
+			links[1].Silence()
+			time.AfterFunc(2*time.Second, links[1].Resume)
+		})}
 
-	leader, c := first.lead(first.get("leader"))
-	c.write("answer")
-	follower := second.send(second.get("follower"))
-	follower.reads("answer")
-	c.end()
-	require.Equal(t, "answer", leader.whole())
+		leader, c := first.lead(first.get("leader"))
+		c.write("answer")
+		follower := second.send(second.get("follower"))
+		follower.reads("answer")
+		c.end()
+		require.Equal(t, "answer", leader.whole())
+	})
 }
 
 // A lateRecorder is unavailable until a fixed time.

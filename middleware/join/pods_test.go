@@ -1,22 +1,22 @@
 package join_test
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net/http"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/redis/redisconn"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock"
@@ -28,10 +28,29 @@ type pods []*site
 // servePods starts one site for each Redis address.
 func servePods(t *testing.T, p setup, addrs ...string) (all pods) {
 	for _, addr := range addrs {
-		p.locker = openLocks(t, &redis.Options{Addr: addr}, redislock.WithTimeout(cmp.Or(p.timeout, redisconn.DefaultTimeout)))
+		p.locker = openLocks(t, &redis.Options{Addr: addr})
 		all = append(all, serve(t, p))
 	}
 	return all
+}
+
+// servePodsInBubble starts n sites on one Redis, and returns their links to it.
+func servePodsInBubble(t *testing.T, p setup, n int) (all pods, links []*bubble.Link) {
+	store := bubble.NewStore(t, bubble.Single)
+	for range n {
+		link := store.NewLink()
+		p.locker = sitetest.OpenLinkedLocks(t, link)
+		all, links = append(all, serve(t, p)), append(links, link)
+	}
+	return all, links
+}
+
+// shareInBubble is like share for the result of servePodsInBubble.
+func (all pods) shareInBubble() (leader, follower *visitor, c *call) {
+	leader, c = all[0].lead(all[0].get("leader"))
+	follower = all[1].join(1)[0]
+	synctest.Wait()
+	return leader, follower, c
 }
 
 func openLocks(t testing.TB, o *redis.Options, opts ...redislock.Option) *redislock.Locker {
@@ -122,19 +141,21 @@ func TestPodsShareOneResponse(t *testing.T) {
 // If the local response cannot be joined, a duplicate waits for the key as long as WithWait allows.
 // It does not call Acquire in a loop.
 func TestUnjoinableDuplicateWaitsWithoutPolling(t *testing.T) {
-	t.Parallel()
-	const wait = 500 * time.Millisecond
-	s := servePods(t, setup{guard: []middleware.Option{middleware.WithWait(wait)}}, redistest.Start(t).Addr())[0]
-	first, c := s.lead(s.get("first"))
-	c.do(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Set-Cookie", "a=b") })
-	c.write("private")
-	before, start := s.locks.acquires.Load(), time.Now()
-	second := s.send(s.get("second"))
-	assert.Equal(t, http.StatusTooManyRequests, second.head().StatusCode)
-	assert.Less(t, time.Since(start), wait+2*time.Second)
-	assert.Less(t, s.locks.acquires.Load()-before, int32(10))
-	c.end()
-	assert.Equal(t, "private", first.whole())
+	bubble.Test(t, func(t *testing.T) {
+		const wait = 500 * time.Millisecond
+		all, _ := servePodsInBubble(t, setup{guard: []middleware.Option{middleware.WithWait(wait)}}, 1)
+		s := all[0]
+		first, c := s.lead(s.get("first"))
+		c.do(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Set-Cookie", "a=b") })
+		c.write("private")
+		before, start := s.locks.acquires.Load(), time.Now()
+		second := s.send(s.get("second"))
+		assert.Equal(t, http.StatusTooManyRequests, second.head().StatusCode)
+		assert.Equal(t, wait, time.Since(start))
+		assert.Less(t, s.locks.acquires.Load()-before, int32(10))
+		c.end()
+		assert.Equal(t, "private", first.whole())
+	})
 }
 
 func TestPodsJoinARequestThatInterruptedAnother(t *testing.T) {
@@ -176,53 +197,48 @@ func TestPodsInterruptAnUnsharedRequest(t *testing.T) {
 // If two processes try to follow each other concurrently, one becomes the leader and the other
 // becomes the follower.
 func TestPodsThatFollowEachOtherDoNotDeadlock(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	var proxies []string
-	for range 2 {
-		proxy := redistest.NewProxy(t, server.Addr())
-		proxy.Delay(50 * time.Millisecond) // both pods send their request before either gets a reply
-		proxies = append(proxies, proxy.Addr())
-	}
-	all := servePods(t, setup{}, proxies...)
-	for _, s := range all {
-		s.requireServes() // opens the pod's connections and inbox
-	}
+	bubble.Test(t, func(t *testing.T) {
+		all, links := servePodsInBubble(t, setup{}, 2)
+		for _, link := range links {
+			link.Delay(50*time.Millisecond, 50*time.Millisecond) // both pods send their request before either gets a reply
+		}
+		for _, s := range all {
+			s.requireServes() // opens the pod's connections and inbox
+		}
 
-	// One pod holds the key and the other waits, both for the same work. Each pod will therefore
-	// find an equal request in the other pod.
-	o := lock.Options{Work: all[0].locks.work.Load().(string)}
-	here, there := all[0].locks.Locker, all[1].locks.Locker
-	holder, err := here.Acquire(t.Context(), "u", o)
-	require.NoError(t, err)
-	_, err = there.Acquire(t.Context(), "u", o)
-	var same *lock.SameError
-	require.ErrorAs(t, err, &same)
-	o.Except, o.Wait = []string{same.Run}, time.Minute
-	ctx, leave := context.WithCancel(t.Context())
-	var waiter sync.WaitGroup
-	defer waiter.Wait()
-	defer leave()
-	waiter.Go(func() { _, _ = there.Acquire(ctx, "u", o) })
-	require.Eventually(t, func() bool {
-		return server.Client().ZCard(t.Context(), "reqlock:{u}:queue").Val() == 1
-	}, patience, time.Millisecond)
+		// One pod holds the key and the other waits, both for the same work. Each pod will therefore
+		// find an equal request in the other pod.
+		o := lock.Options{Work: all[0].locks.work.Load().(string)}
+		here, there := all[0].locks.Locker, all[1].locks.Locker
+		holder, err := here.Acquire(t.Context(), "u", o)
+		require.NoError(t, err)
+		_, err = there.Acquire(t.Context(), "u", o)
+		var same *lock.SameError
+		require.ErrorAs(t, err, &same)
+		o.Except, o.Wait = []string{same.Run}, time.Minute
+		ctx, leave := context.WithCancel(t.Context())
+		var waiter sync.WaitGroup
+		defer waiter.Wait()
+		defer leave()
+		waiter.Go(func() { _, _ = there.Acquire(ctx, "u", o) })
+		time.Sleep(time.Second)
 
-	visitors := []*visitor{all[0].send(all[0].get("a")), all[1].send(all[1].get("b"))}
-	require.Eventually(t, func() bool {
-		waiting := all[0].locks.waiting.Load() + all[1].locks.waiting.Load()
-		viewers := all[0].sharer.Viewers() + all[1].sharer.Viewers()
-		return waiting == 1 && viewers == 3 // includes the mirror for the other pod
-	}, 2*patience, time.Millisecond)
-	leave()
-	require.NoError(t, holder.Release(t.Context()))
-	_, c := all.next()
-	c.write("whole")
-	c.end()
-	assert.Equal(t, []string{"whole", "whole"}, readAll(visitors))
-	for _, s := range all {
-		s.awaitViewers(0)
-	}
+		visitors := []*visitor{all[0].send(all[0].get("a")), all[1].send(all[1].get("b"))}
+		require.Eventually(t, func() bool {
+			waiting := all[0].locks.waiting.Load() + all[1].locks.waiting.Load()
+			viewers := all[0].sharer.Viewers() + all[1].sharer.Viewers()
+			return waiting == 1 && viewers == 3 // includes the mirror for the other pod
+		}, 2*patience, time.Millisecond)
+		leave()
+		require.NoError(t, holder.Release(t.Context()))
+		_, c := all.next()
+		c.write("whole")
+		c.end()
+		assert.Equal(t, []string{"whole", "whole"}, readAll(visitors))
+		for _, s := range all {
+			s.awaitViewers(0)
+		}
+	})
 }
 
 // Each Sharer receives the messages for its own runs, including the message that a follower has
@@ -332,34 +348,24 @@ func (l impatientLocker) Acquire(ctx context.Context, key string, o lock.Options
 
 // When a waiting leader is rejected, its followers get the queue position of their own arrival.
 func TestFollowerOfARejectedLeaderQueuesByArrivalTime(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	addr := server.Addr()
-	awaitQueue := func(n int, without string) (tokens []string) {
-		require.Eventually(t, func() bool {
-			tokens = server.Client().ZRange(t.Context(), "reqlock:{u}:queue", 0, -1).Val()
-			return len(tokens) == n && !slices.Contains(tokens, without)
-		}, patience, time.Millisecond)
-		return tokens
-	}
-	all := servePods(t, setup{}, addr, addr, addr)
-	deadline, endWait := context.WithCancel(t.Context())
-	all[2].locks.Locker = impatientLocker{all[2].locks.Locker, deadline}
-	_, first := all[0].lead(all[0].request(http.MethodPost, "/", "A"))
-	b := all[2].send(all[2].request(http.MethodPost, "/", "B"))
-	rejected := awaitQueue(1, "")[0] // Redis can still have this token after the rejection
-	c := all[1].send(all[1].request(http.MethodPost, "/", "B"))
-	all[2].awaitViewers(2)
-	// Redis computes c's arrival from its age, so the result is late by the delay of the command.
-	// The gap between c and d must exceed that delay.
-	time.Sleep(500 * time.Millisecond)
-	d := all[0].send(all[0].request(http.MethodPost, "/", "D"))
-	all[0].awaitWaiters(1)
-	endWait()
-	assert.Equal(t, http.StatusTooManyRequests, b.head().StatusCode)
-	all[1].awaitWaiters(1) // instead of b
-	awaitQueue(2, rejected)
-	first.end()
-	all.respondTo(c, "b")
-	all.respondTo(d, "d")
+	bubble.Test(t, func(t *testing.T) {
+		all, _ := servePodsInBubble(t, setup{}, 3)
+		deadline, endWait := context.WithCancel(t.Context())
+		all[2].locks.Locker = impatientLocker{all[2].locks.Locker, deadline}
+		_, first := all[0].lead(all[0].request(http.MethodPost, "/", "A"))
+		b := all[2].send(all[2].request(http.MethodPost, "/", "B"))
+		synctest.Wait()
+		c := all[1].send(all[1].request(http.MethodPost, "/", "B"))
+		all[2].awaitViewers(2)
+		time.Sleep(time.Millisecond)
+		d := all[0].send(all[0].request(http.MethodPost, "/", "D"))
+		all[0].awaitWaiters(1)
+		endWait()
+		assert.Equal(t, http.StatusTooManyRequests, b.head().StatusCode)
+		all[1].awaitWaiters(1) // instead of b
+		synctest.Wait()
+		first.end()
+		all.respondTo(c, "b")
+		all.respondTo(d, "d")
+	})
 }

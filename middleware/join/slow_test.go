@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/middleware/join"
 )
 
@@ -200,7 +200,6 @@ func TestEquallyFastClientsGetAllOfALongResponse(t *testing.T) {
 }
 
 func TestWriteDeadlineAppliesToFollowers(t *testing.T) {
-	t.Parallel()
 	const writeTimeout = 2 * time.Second
 	for _, tt := range []struct {
 		name     string
@@ -212,30 +211,29 @@ func TestWriteDeadlineAppliesToFollowers(t *testing.T) {
 		{"shortened", time.Time{}, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			t.Parallel()
 			eachProtocol(t, func(t *testing.T, p setup) {
-				t.Parallel()
-				if !tt.shorten {
-					p.start = func(s *httptest.Server) { s.Config.WriteTimeout = writeTimeout }
-				}
-				addr := redistest.Start(t).Addr()
-				all := servePods(t, p, addr, addr)
-				leader, c := all[0].lead(all[0].get("leader"))
-				c.setWriteDeadline(tt.deadline)
-				clients := []*visitor{leader, all[0].join(1)[0], all[1].join(1)[0]}
-				c.write("first")
-				for _, v := range clients {
-					v.reads("first")
-				}
-				if tt.shorten {
-					c.setWriteDeadline(time.Now().Add(writeTimeout / 2))
-				}
-				time.Sleep(writeTimeout)
-				c.end()
-				for i, v := range clients {
-					_, err := v.rest()
-					assert.Equal(t, tt.shorten, err != nil, "client %d: %v", i, err)
-				}
+				bubble.Test(t, func(t *testing.T) {
+					if !tt.shorten {
+						p.start = func(s *httptest.Server) { s.Config.WriteTimeout = writeTimeout }
+					}
+					all, _ := servePodsInBubble(t, p, 2)
+					leader, c := all[0].lead(all[0].get("leader"))
+					c.setWriteDeadline(tt.deadline)
+					clients := []*visitor{leader, all[0].join(1)[0], all[1].join(1)[0]}
+					c.write("first")
+					for _, v := range clients {
+						v.reads("first")
+					}
+					if tt.shorten {
+						c.setWriteDeadline(time.Now().Add(writeTimeout / 2))
+					}
+					time.Sleep(2 * writeTimeout)
+					c.end()
+					for i, v := range clients {
+						_, err := v.rest()
+						assert.Equal(t, tt.shorten, err != nil, "client %d: %v", i, err)
+					}
+				})
 			})
 		})
 	}

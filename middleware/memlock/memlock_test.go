@@ -23,7 +23,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func TestConformance(t *testing.T) {
-	guardtest.Conformance(t, func(*testing.T) locktest.Fixture {
+	guardtest.ConformanceInBubbles(t, synctest.Test, func(*testing.T) locktest.Fixture {
 		return locktest.Fixture{Locker: memlock.New()}
 	})
 }

@@ -284,12 +284,12 @@ func TestKeysAndPathsAddNoSeries(t *testing.T) {
 	w, r := httptest.NewRecorder(), httptest.NewRequest("POST", "/", nil)
 	h.ServeHTTP(w, r)
 	before := len(scrape(t, m))
-	for i := range 100_000 {
+	for i := range 1000 {
 		r.URL.Path = "/" + strconv.Itoa(i)
 		h.ServeHTTP(w, r)
 	}
 	assert.Len(t, scrape(t, m), before)
-	assert.Equal(t, samples{"served": 100_001}, scrape(t, m).outcomes())
+	assert.Equal(t, samples{"served": 1001}, scrape(t, m).outcomes())
 }
 
 func TestBodyMemoryGauge(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"runtime"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -177,7 +178,7 @@ func TestSuiteFindsFaults(t *testing.T) {
 		failed := false
 		for _, o := range obligations {
 			if o.name == found {
-				failed = fails(t, o, newToy(fault))
+				synctest.Test(t, func(t *testing.T) { failed = fails(t, o, newToy(fault)) })
 			}
 		}
 		require.True(t, failed, "%s: %s", found, fault)

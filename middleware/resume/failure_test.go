@@ -10,62 +10,58 @@ import (
 	"testing"
 	"time"
 
-	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
-	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/resume"
 )
 
 func TestDeadPodEndsWithAnErrorEvent(t *testing.T) {
-	t.Parallel()
-	const ttl = 2 * time.Second
-	server := redistest.Start(t)
-	producer, url := startProcess(t, server.Addr(), ttl, false)
-	first := resumingClient{chat: "c", want: append([]string{token(0)}, make([]string, 1000)...)}
-	require.NoError(t, first.connect(t.Context(), url, 1, unlimited))
-	p := setup{redis: server.Client()}.start(t)
-	reader := p.get(first.lastID)
-	last := reader.expect(token(1))
+	bubble.Test(t, func(t *testing.T) {
+		const ttl = 2 * time.Second
+		store := bubble.NewStore(t, bubble.Single)
+		link := store.NewLink()
+		handler, id := setup{redis: link.Client(), guard: []middleware.Option{middleware.WithTTL(ttl)}}.start(t).abandon()
+		p := setup{redis: store.NewLink().Client()}.start(t)
+		reader := p.get(id)
+		handler.emit("2")
+		last := reader.expect("2")
 
-	producer.Kill()
-	killed := time.Now()
-	for e := reader.next(); e.name != "error"; e = reader.next() {
-		last = e.id
-	}
-	assert.Less(t, time.Since(killed), ttl+time.Second)
-	p.get(last).expectError(middleware.Lost)
-	assert.Equal(t, http.StatusNoContent, p.get("").status())
-	for _, name := range server.Keys("*:resume:*") {
-		assert.Positive(t, server.Client().TTL(t.Context(), name).Val(), name)
-	}
+		link.Silence()
+		died := time.Now()
+		reader.expectError(middleware.Lost)
+		assert.WithinRange(t, time.Now(), died.Add(ttl), died.Add(ttl+time.Second))
+		p.get(last).expectError(middleware.Lost)
+		assert.Equal(t, http.StatusNoContent, p.get("").status())
+		for _, name := range store.Servers[0].Keys() {
+			assert.Positive(t, store.Servers[0].TTL(name), name)
+		}
+	})
 }
 
 func TestLostRepliesDoNotRepeatEvents(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	proxy := redistest.NewProxy(t, server.Addr())
-	proxied := redis.NewClient(&redis.Options{Addr: proxy.Addr()})
-	t.Cleanup(func() { _ = proxied.Close() })
-	p := setup{redis: proxied, timeout: 2 * time.Second, guard: []middleware.Option{middleware.WithTTL(patience)}}.start(t)
-	first, handler := p.post()
-	handler.emit("1")
-	reader := p.get("")
-	reader.expect("1")
+	bubble.Test(t, func(t *testing.T) {
+		link := newLink(t)
+		p := setup{redis: link.Client()}.start(t)
+		first, handler := p.post()
+		handler.emit("1")
+		reader := p.get("")
+		reader.expect("1")
 
-	proxy.DropReplies(true)
-	handler.emit("2")
-	first.expect("1", "2")
-	assert.Equal(t, http.StatusServiceUnavailable, p.get("").status())
-	proxy.DropReplies(false)
-	proxy.CutAll()
-	handler.emit("3")
-	reader.expect("2", "3")
+		link.HoldReplies()
+		handler.emit("2")
+		first.expect("1", "2")
+		assert.Equal(t, http.StatusServiceUnavailable, p.get("").status())
+		link.Cut()
+		link.Resume()
+		handler.emit("3")
+		reader.expect("2", "3")
+	})
 }
 
 func TestLostEntriesEndWithAnErrorEvent(t *testing.T) {
@@ -95,6 +91,8 @@ func TestClientIsServedWhenTheLogFails(t *testing.T) {
 		handler.end()
 		first.expect("1", "2")
 		assert.Empty(t, first.rest())
+		// Otherwise the Locker's Close would wait for the log until it gives up.
+		require.NoError(t, server.Client().Do(t.Context(), "acl", "setuser", "default", "+"+forbidden).Err())
 	}
 }
 
@@ -186,32 +184,31 @@ func TestLogIsReadableWhileRedisIsFull(t *testing.T) {
 }
 
 func TestLogsSurviveAStallOfRedis(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	store, err := redislock.New(server.Client()) // with the default timeout
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = store.Close() })
-	p := setup{guard: []middleware.Option{middleware.WithResume(resume.New(store), user)}}.start(t)
-	handler, id := p.abandon()
-	reader := p.get(id)
-	handler.emit("2")
-	reader.expect("2")
+	bubble.Test(t, func(t *testing.T) {
+		link := newLink(t)
+		store := sitetest.OpenLinkedLocks(t, link)
+		p := setup{guard: []middleware.Option{middleware.WithResume(resume.New(store), user)}}.start(t)
+		handler, id := p.abandon()
+		reader := p.get(id)
+		handler.emit("2")
+		reader.expect("2")
 
-	server.Pause()
-	stall := time.After(2 * time.Second)
-	chunks := sitetest.ChatChunks(200)
-	handler.write(sitetest.Events(chunks))
-	started, startedID := p.abandon("Chat", "new")
-	started.emit("2")
-	started.end()
-	handler.end()
-	<-stall
-	server.Resume()
+		link.Silence()
+		stall := time.After(2 * time.Second)
+		chunks := sitetest.ChatChunks(200)
+		handler.write(sitetest.Events(chunks))
+		started, startedID := p.abandon("Chat", "new")
+		started.emit("2")
+		started.end()
+		handler.end()
+		<-stall
+		link.Resume()
 
-	reader.expect(chunks...)
-	assert.Empty(t, reader.rest())
-	require.Eventually(t, func() bool { return len(server.Keys("*{new}:resume:*:*")) > 0 }, patience, time.Millisecond)
-	p.get(startedID, "Chat", "new").expect("2")
+		reader.expect(chunks...)
+		assert.Empty(t, reader.rest())
+		time.Sleep(time.Second)
+		p.get(startedID, "Chat", "new").expect("2")
+	})
 }
 
 func TestCloseWaitsUntilAFinishedStreamIsStored(t *testing.T) {

@@ -19,6 +19,7 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -45,7 +46,6 @@ var key, user = keyfuncs.Header("Chat"), keyfuncs.Header("User")
 // A setup describes a pod.
 type setup struct {
 	redis   redis.UniversalClient // nil: locks and logs are in memory
-	timeout time.Duration         // timeout of the Locker; 0: the default
 	join    bool
 	log     []resume.Option
 	guard   []middleware.Option
@@ -67,7 +67,7 @@ func (s setup) start(t *testing.T) *pod {
 	var shared *redislock.Locker
 	var locks lock.Locker = memlock.New()
 	if s.redis != nil {
-		shared = newLocker(t, s.redis, cmp.Or(s.timeout, redisconn.DefaultTimeout))
+		shared = newLocker(t, s.redis, redisconn.DefaultTimeout)
 		locks = shared
 	}
 	opts := []middleware.Option{middleware.WithResume(resume.New(shared, s.log...), user)}
@@ -91,12 +91,7 @@ func (s setup) start(t *testing.T) *pod {
 	if s.server != nil {
 		s.server(p.server)
 	}
-	if p.server.EnableHTTP2 {
-		p.server.StartTLS()
-	} else {
-		p.server.Start()
-	}
-	t.Cleanup(p.server.Close)
+	bubble.StartServer(t, p.server)
 	return p
 }
 
@@ -122,6 +117,26 @@ func eachStore(t *testing.T, s setup, test func(t *testing.T, a, b *pod)) {
 		test(t, s.start(t), s.start(t))
 	})
 }
+
+// eachStoreInBubble is like eachStore on a fake clock.
+func eachStoreInBubble(t *testing.T, s setup, test func(t *testing.T, a, b *pod)) {
+	t.Run("memory", func(t *testing.T) {
+		bubble.Test(t, func(t *testing.T) {
+			p := s.start(t)
+			test(t, p, p)
+		})
+	})
+	t.Run("redis and join", func(t *testing.T) {
+		bubble.Test(t, func(t *testing.T) {
+			s := s
+			s.redis, s.join = newLink(t).Client(), true
+			test(t, s.start(t), s.start(t))
+		})
+	})
+}
+
+// newLink starts a Redis in the bubble of t.
+func newLink(t *testing.T) *bubble.Link { return bubble.NewStore(t, bubble.Single).NewLink() }
 
 func receive[T any](t *testing.T, c <-chan T) T {
 	t.Helper()

@@ -6,6 +6,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -13,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/response/detach"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/memlock"
@@ -46,12 +48,12 @@ func TestStreamSurvivesADisconnect(t *testing.T) {
 }
 
 func TestReloadBeforeTheFirstEventGetsTheWholeStream(t *testing.T) {
-	eachStore(t, setup{}, func(t *testing.T, a, b *pod) {
+	eachStoreInBubble(t, setup{}, func(t *testing.T, a, b *pod) {
 		first, handler := a.post()
 		first.disconnect()
 		receive(t, a.left)
 		reloaded := b.get("")
-		time.Sleep(100 * time.Millisecond) // The reader should now wait for the header, but either order is valid.
+		synctest.Wait()
 		handler.steps <- func(w http.ResponseWriter) {
 			w.Header().Set("X-Message", "m1")
 			w.Header().Set("Set-Cookie", "a=b")
@@ -119,21 +121,22 @@ func TestResumeFindsTheEventIDsOfTheHandler(t *testing.T) {
 }
 
 func TestStreamExpires(t *testing.T) {
-	eachStore(t, setup{log: []resume.Option{resume.WithKeep(time.Second)}}, func(t *testing.T, a, b *pod) {
+	eachStoreInBubble(t, setup{log: []resume.Option{resume.WithKeep(time.Second)}}, func(t *testing.T, a, b *pod) {
 		handler, id := a.abandon()
-		ending := time.Now()
 		handler.end()
-		require.Eventually(t, func() bool { return b.get(id).status() == http.StatusGone }, patience, 50*time.Millisecond)
-		assert.Greater(t, time.Since(ending), 990*time.Millisecond)
+		time.Sleep(time.Second - time.Millisecond)
+		assert.Equal(t, http.StatusNoContent, b.get(id).status())
+		time.Sleep(2 * time.Millisecond)
+		assert.Equal(t, http.StatusGone, b.get(id).status())
 	})
 }
 
 func TestHandlerIsCancelledAfterItsLastClientLeaves(t *testing.T) {
 	const limit = 2 * time.Second
-	eachStore(t, setup{log: []resume.Option{resume.WithDetach(limit)}}, func(t *testing.T, a, b *pod) {
+	eachStoreInBubble(t, setup{log: []resume.Option{resume.WithDetach(limit)}}, func(t *testing.T, a, b *pod) {
 		handler, id := a.abandon()
 		reader := b.get(id)
-		time.Sleep(limit + limit/10)
+		time.Sleep(3 * limit)
 		require.NoError(t, handler.ctx.Err(), "a resumed client counts as a client")
 		reader.disconnect()
 		receive(t, handler.ctx.Done())
@@ -144,16 +147,17 @@ func TestHandlerIsCancelledAfterItsLastClientLeaves(t *testing.T) {
 }
 
 func TestReaderOutlivesTheWriteTimeout(t *testing.T) {
-	t.Parallel()
-	const timeout = time.Second
-	p := setup{server: func(s *httptest.Server) { s.EnableHTTP2, s.Config.WriteTimeout = true, timeout }}.start(t)
-	_, handler := p.post()
-	handler.emit("1")
-	reader := p.get("")
-	reader.expect("1")
-	time.Sleep(timeout + timeout/10)
-	handler.emit("2")
-	reader.expect("2")
+	bubble.Test(t, func(t *testing.T) {
+		const timeout = time.Second
+		p := setup{server: func(s *httptest.Server) { s.EnableHTTP2, s.Config.WriteTimeout = true, timeout }}.start(t)
+		_, handler := p.post()
+		handler.emit("1")
+		reader := p.get("")
+		reader.expect("1")
+		time.Sleep(timeout + timeout/10)
+		handler.emit("2")
+		reader.expect("2")
+	})
 }
 
 func TestNewPanicsWithAllInvalidArguments(t *testing.T) {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -342,23 +343,24 @@ func TestGuardInAnOutage(t *testing.T) {
 }
 
 func TestHolderIsCancelledBeforeItsSlotExpires(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	link, config := redistest.NewProxy(t, server.Addr()), slots.Config{Size: 1}
-	isolated := newPool(t, openRedis(t, dial(t, link.Addr())), config)
-	running := make(chan context.Context, 1)
-	h := httplock.Wrap(newGuard(t, memlock.New(), isolated, middleware.WithTTL(4*time.Second)))(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		running <- r.Context()
-		<-r.Context().Done()
-	}))
-	response := post(h, "/", "")
-	handler := receive(t, running)
-	link.Hold(true)
-	defer link.Hold(false)
-	started := time.Now()
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		link, config := store.NewLink(), slots.Config{Size: 1}
+		isolated := newPool(t, openRedis(t, link.Client()), config)
+		running := make(chan context.Context, 1)
+		h := httplock.Wrap(newGuard(t, memlock.New(), isolated, middleware.WithTTL(4*time.Second)))(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			running <- r.Context()
+			<-r.Context().Done()
+		}))
+		response := post(h, "/", "")
+		handler := receive(t, running)
+		link.Silence()
+		defer link.Resume()
+		started := time.Now()
 
-	acquire(t, newPool(t, openRedis(t, server.Client()), config), "job")
-	assert.ErrorIs(t, context.Cause(handler), lock.ErrLost)
-	assert.Less(t, time.Since(started), lock.DefaultTTL*8/10, "the guard's TTL applies")
-	assertDenied(t, receive(t, response), 503, middleware.Lost)
+		acquire(t, newPool(t, openRedis(t, store.NewLink().Client()), config), "job")
+		assert.ErrorIs(t, context.Cause(handler), lock.ErrLost)
+		assert.Less(t, time.Since(started), lock.DefaultTTL*8/10, "the guard's TTL applies")
+		assertDenied(t, receive(t, response), 503, middleware.Lost)
+	})
 }

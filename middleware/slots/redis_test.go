@@ -19,6 +19,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/stores/slotpool"
 	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -97,17 +98,18 @@ func TestSmallestSizeApplies(t *testing.T) {
 }
 
 func TestPerTenantRisesWhenTheStricterPodExpires(t *testing.T) {
-	t.Parallel()
-	client := redistest.Start(t).Client()
-	p := newPool(t, openRedis(t, client), slots.Config{Size: 3})
-	acquire(t, p, "a")
-	strict, _ := slotpool.Open(newPool(t, openRedis(t, client), slots.Config{Size: 3, PerTenant: 1}))
-	ticket, err := strict.Acquire(t.Context(), slotpool.Request{Tenant: "b", Wait: time.Minute, TTL: 2 * time.Second, Lost: func(error) {}})
-	require.NoError(t, err)
-	waiter := start(t.Context(), p, "a")
-	awaitStored(t, client, "p", 1)
-	ticket.Release()
-	granted(t, waiter)
+	bubble.Test(t, func(t *testing.T) {
+		client := bubble.NewStore(t, bubble.Single).NewLink().Client()
+		p := newPool(t, openRedis(t, client), slots.Config{Size: 3})
+		acquire(t, p, "a")
+		strict, _ := slotpool.Open(newPool(t, openRedis(t, client), slots.Config{Size: 3, PerTenant: 1}))
+		ticket, err := strict.Acquire(t.Context(), slotpool.Request{Tenant: "b", Wait: time.Minute, TTL: 2 * time.Second, Lost: func(error) {}})
+		require.NoError(t, err)
+		waiter := start(t.Context(), p, "a")
+		awaitStored(t, client, "p", 1)
+		ticket.Release()
+		granted(t, waiter)
+	})
 }
 
 func TestHoldersRegisterAgainAfterALossOfData(t *testing.T) {
@@ -134,21 +136,22 @@ func TestHoldersRegisterAgainAfterALossOfData(t *testing.T) {
 }
 
 func TestWaitersKeepTheirOrderAfterALossOfData(t *testing.T) {
-	t.Parallel()
-	client := redistest.Start(t).Client()
-	s := redisService(t, client, slots.Config{Size: 1})
-	holder := acquire(t, s.pods[0], "a")
-	var waiters []<-chan result
-	for i := range 4 {
-		waiters = append(waiters, start(t.Context(), s.pods[i/2], "a"))
-		s.awaitQueued(int64(i + 1))
-		time.Sleep(200 * time.Millisecond) // a restored position is exact only to the time of a round trip
-	}
-	require.NoError(t, client.FlushAll(t.Context()).Err())
-	holder.Release()
-	for _, waiter := range waiters {
-		granted(t, waiter).Release()
-	}
+	bubble.Test(t, func(t *testing.T) {
+		client := bubble.NewStore(t, bubble.Single).NewLink().Client()
+		s := redisService(t, client, slots.Config{Size: 1})
+		holder := acquire(t, s.pods[0], "a")
+		var waiters []<-chan result
+		for i := range 4 {
+			waiters = append(waiters, start(t.Context(), s.pods[i/2], "a"))
+			s.awaitQueued(int64(i + 1))
+			time.Sleep(time.Millisecond)
+		}
+		require.NoError(t, client.FlushAll(t.Context()).Err())
+		holder.Release()
+		for _, waiter := range waiters {
+			granted(t, waiter).Release()
+		}
+	})
 }
 
 // The network can deliver a command twice, or long after its pod has abandoned the command.
@@ -229,20 +232,21 @@ func TestGrantByAPodOfTheThirdReleaseReachesTheWaiter(t *testing.T) {
 }
 
 func TestSilentPodLosesItsQueuePositionsUntilItReturns(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	client, link := server.Client(), redistest.NewProxy(t, server.Addr())
-	healthy := newPool(t, openRedis(t, client), slots.Config{Size: 1})
-	holder := acquire(t, healthy, "a")
-	patient := openRedis(t, dial(t, link.Addr()), redislock.WithTimeout(testkit.LongTimeout)) // The silence must not be an outage.
-	silent := start(t.Context(), newPool(t, patient, slots.Config{Size: 1}), "b")
-	awaitStored(t, client, "q", 1)
-	link.Hold(true)
-	awaitStored(t, client, "q", 0)
-	holder.Release()
-	acquire(t, healthy, "c").Release()
-	link.Hold(false)
-	granted(t, silent)
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		client, link := store.NewLink().Client(), store.NewLink()
+		healthy := newPool(t, openRedis(t, client), slots.Config{Size: 1})
+		holder := acquire(t, healthy, "a")
+		patient := openRedis(t, link.Client(), redislock.WithTimeout(testkit.LongTimeout)) // The silence must not be an outage.
+		silent := start(t.Context(), newPool(t, patient, slots.Config{Size: 1}), "b")
+		awaitStored(t, client, "q", 1)
+		link.Silence()
+		awaitStored(t, client, "q", 0)
+		holder.Release()
+		acquire(t, healthy, "c").Release()
+		link.Resume()
+		granted(t, silent)
+	})
 }
 
 func TestFullRedisStillGrantsSlots(t *testing.T) {

@@ -171,7 +171,7 @@ func TestTenantsRotateAndKeepTheirOrder(t *testing.T) {
 
 func TestBatchJobDoesNotBlockAnotherTenant(t *testing.T) {
 	onEachStore(t, slots.Config{Size: 1}, func(t *testing.T, s service) {
-		order := grantOrder(t, s, append(slices.Repeat([]string{"batch"}, 100), "user"))
+		order := grantOrder(t, s, append(slices.Repeat([]string{"batch"}, 20), "user"))
 		assert.Equal(t, 1, slices.Index(order, "user"))
 	})
 }

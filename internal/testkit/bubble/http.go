@@ -3,6 +3,7 @@ package bubble
 import (
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"sync"
 	"testing"
 )
@@ -15,6 +16,26 @@ func Serve(t *testing.T, srv *http.Server) (*http.Client, *Link) {
 	t.Cleanup(func() { _ = srv.Close() })
 	link := newLink(t, ln.add)
 	return &http.Client{Transport: &http.Transport{DialContext: link.Dial}}, link
+}
+
+// StartServer starts s until the test ends, with TLS if s.EnableHTTP2 is set. Inside a bubble, s uses
+// in-memory connections, and only s.Client can reach it. Outside, s listens on loopback.
+func StartServer(t testing.TB, s *httptest.Server) {
+	var link *Link
+	if inBubble() {
+		ln := &listener{conns: make(chan net.Conn), closed: make(chan struct{})}
+		_ = s.Listener.Close()
+		s.Listener, link = ln, newLink(t.(*testing.T), ln.add)
+	}
+	if s.EnableHTTP2 {
+		s.StartTLS()
+	} else {
+		s.Start()
+	}
+	if link != nil {
+		s.Client().Transport.(*http.Transport).DialContext = link.Dial
+	}
+	t.Cleanup(s.Close)
 }
 
 type listener struct {

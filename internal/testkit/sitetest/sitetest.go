@@ -11,33 +11,41 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
 // Serve serves h over HTTP/1 or HTTP/2 until the test ends. The server's error log is discarded,
-// and its client does not follow redirects.
+// and its client does not follow redirects. Serve also works in a bubble; see [bubble.StartServer].
 func Serve(t testing.TB, h http.Handler, http2 bool) *httptest.Server {
 	s := httptest.NewUnstartedServer(h)
 	s.Config.ErrorLog = log.New(io.Discard, "", 0)
-	if http2 {
-		s.EnableHTTP2 = true
-		s.StartTLS()
-	} else {
-		s.Start()
-	}
+	s.EnableHTTP2 = http2
+	bubble.StartServer(t, s)
 	s.Client().CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	t.Cleanup(s.Close)
 	return s
 }
 
 // OpenLocks opens a Locker that is closed when the test ends.
 func OpenLocks(t testing.TB, server *redistest.Server) *redislock.Locker {
 	t.Helper()
-	locks, err := redislock.New(server.Client())
+	return openLocks(t, server.Client())
+}
+
+// OpenLinkedLocks is like [OpenLocks] in a bubble.
+func OpenLinkedLocks(t testing.TB, link *bubble.Link) *redislock.Locker {
+	t.Helper()
+	return openLocks(t, link.Client())
+}
+
+func openLocks(t testing.TB, client redis.UniversalClient) *redislock.Locker {
+	t.Helper()
+	locks, err := redislock.New(client)
 	require.NoError(t, err)
 	t.Cleanup(func() { assert.NoError(t, locks.Close()) })
 	return locks
