@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -188,15 +189,18 @@ func TestHijackedConnectionLeavesOutcomeUnknown(t *testing.T) {
 
 // The outcome stays unknown until the record expires.
 func TestPanickingHookLeavesOutcomeUnknown(t *testing.T) {
-	t.Parallel()
-	panics := func(replay.Response) bool { panic(http.ErrAbortHandler) }
-	for name, opt := range map[string]replay.Option{"storable": replay.WithStorable(panics), "complete": replay.WithComplete(panics)} {
-		s := serve(t, setup{recorder: replay.New(nil, time.Second, opt), handler: counting()})
-		s.send(key("k"))
-		s.free()
-		requireDenied(t, s.get(key("k")), http.StatusConflict, middleware.OutcomeUnknown, true)
-		require.Eventually(t, func() bool { s.send(key("k")); return s.runs.Load() > 1 }, patience, 50*time.Millisecond, name)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		panics := func(replay.Response) bool { panic(http.ErrAbortHandler) }
+		for name, opt := range map[string]replay.Option{"storable": replay.WithStorable(panics), "complete": replay.WithComplete(panics)} {
+			s := serve(t, setup{recorder: replay.New(nil, time.Second, opt), handler: counting()})
+			s.send(key("k"))
+			s.free()
+			requireDenied(t, s.get(key("k")), http.StatusConflict, middleware.OutcomeUnknown, true)
+			time.Sleep(time.Second + time.Millisecond)
+			s.send(key("k"))
+			require.EqualValues(t, 2, s.runs.Load(), name)
+		}
+	})
 }
 
 // failingWriter fails only the second of all writes.

@@ -3,6 +3,7 @@ package turn_test
 import (
 	"context"
 	"errors"
+	"runtime"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -187,6 +188,7 @@ func TestCallerThatLeavesDuringPassDoesNotBlockTheNext(t *testing.T) {
 			}
 		})
 		for round%4 > 1 && q.Ahead("key") < 2 {
+			runtime.Gosched()
 		}
 		wg.Go(head.Pass)
 		wg.Go(func() { cancel(errCancelled) })

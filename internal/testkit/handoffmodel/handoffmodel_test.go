@@ -1,6 +1,6 @@
 // The race detector makes exploring ten times slower, and the model has only one
 // goroutine. The full tier therefore runs these tests without it.
-//go:build !race
+//go:build full && !race
 
 package handoffmodel_test
 
