@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/gin-gonic/gin"
-	"github.com/redis/go-redis/v9"
+	"github.com/gorilla/mux"
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
@@ -19,20 +19,42 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/quota"
-	"github.com/reqlock/reqlock/middleware/redsynclock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// This file holds the recipes that docs/guides/migration.md shows.
+// This file holds the recipes that docs/guides/migration.md shows, and that of gorilla/mux in
+// docs/reference/routers.md.
 
-func addTransfers(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, transfer gin.HandlerFunc) error {
+type customer struct{ ID string }
+
+func addCheckout(router *gin.Engine, locks lock.Locker, currentUser func(*gin.Context) (*customer, error), checkout gin.HandlerFunc) {
+	identify := func(c *gin.Context) {
+		u, err := currentUser(c) // your own function
+		if err != nil {
+			c.AbortWithStatus(http.StatusUnauthorized)
+			return
+		}
+		c.Set("userID", u.ID)
+	}
+	user := ginlock.Value("userID")
+	router.POST("/checkout", identify, ginlock.New(locks, user), checkout)
+}
+
+func addBookings(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, book gin.HandlerFunc) {
+	desk := keyfuncs.Join(keyfuncs.Const("desk"), keyfuncs.PathValue("desk"))
+	router.POST("/desks/:desk/bookings", ginlock.New(locks, user), ginlock.New(locks, desk), book)
+}
+
+func addTransfers(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, transfer, rewriteBalances gin.HandlerFunc) error {
 	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: keyfuncs.Join(keyfuncs.Const("transfer"), user)})
 	if err != nil {
 		return err
 	}
+	router.POST("/payments", ginlock.Wrap(guard), transfer)
+
 	account := keyfuncs.Const("account")
 	first, second := keyfuncs.Sorted(keyfuncs.Join(account, user), keyfuncs.Join(account, keyfuncs.JSON("to")))
-	router.POST("/transfers", ginlock.Wrap(guard), ginlock.New(locks, first), ginlock.New(locks, second), transfer)
+	router.POST("/transfers", ginlock.Wrap(guard), ginlock.New(locks, first), ginlock.New(locks, second), rewriteBalances)
 	return nil
 }
 
@@ -41,8 +63,28 @@ func addUnkeyed(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, 
 	if err != nil {
 		return err
 	}
-	router.POST("/withdrawals", ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user)), withdraw)
+	ignoreDisconnect := func(c *gin.Context) {
+		c.Request = c.Request.WithContext(context.WithoutCancel(c.Request.Context()))
+	}
+	guard := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithMaxHold(time.Minute))
+	router.POST("/withdrawals", ignoreDisconnect, guard, withdraw)
 	return nil
+}
+
+func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer gin.HandlerFunc) error {
+	sharer, err := join.For(locks, join.WithPrivate())
+	if err != nil {
+		return err
+	}
+	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
+	guard := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user))
+	router.POST("/chats/:chat/messages", guard, answer)
+	return nil
+}
+
+func addGorillaRoute(router *mux.Router, locks lock.Locker, pay http.Handler) {
+	order := func(r *http.Request) (string, error) { return mux.Vars(r)["id"], nil }
+	router.Handle("/orders/{id}", httplock.New(locks, order)(pay))
 }
 
 func envelopeGuard(locks lock.Locker, key keyfuncs.Func) (gin.HandlerFunc, error) {
@@ -81,16 +123,4 @@ func shipOrder(ctx context.Context, locks lock.Locker, ship func(context.Context
 	}
 	defer lease.Release(ctx)
 	return ship(lease.Context())
-}
-
-func withOwnClient(addr, password string, serve func(lock.Locker)) error {
-	client := redis.NewClient(&redis.Options{Addr: addr, Password: password}) // github.com/redis/go-redis/v9
-	defer client.Close()
-	locks, err := redsynclock.New(client, redsynclock.WithPrefix(""))
-	if err != nil {
-		return err
-	}
-	defer locks.Close()
-	serve(locks)
-	return nil
 }

@@ -7,9 +7,11 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/gin-gonic/gin"
@@ -20,6 +22,7 @@ import (
 	redigopool "github.com/go-redsync/redsync/v4/redis/redigo"
 	rueidispool "github.com/go-redsync/redsync/v4/redis/rueidis"
 	redigo "github.com/gomodule/redigo/redis"
+	"github.com/gorilla/mux"
 	"github.com/redis/rueidis"
 	"github.com/redis/rueidis/rueidiscompat"
 	"github.com/stretchr/testify/assert"
@@ -32,7 +35,9 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/quota"
+	"github.com/reqlock/reqlock/middleware/redsynclock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
@@ -57,10 +62,72 @@ func startPods(t *testing.T, addRoutes func(*gin.Engine, lock.Locker) error) fun
 	}
 }
 
+// postInMemory calls h without a connection, so it also works on a fake clock.
+func postInMemory(h http.Handler, path string, changes ...sitetest.Change) *httptest.ResponseRecorder {
+	w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, path, nil)
+	for _, change := range changes {
+		change(r)
+	}
+	h.ServeHTTP(w, r)
+	return w
+}
+
+func TestAnonymousRequestStillGets401(t *testing.T) {
+	currentUser := func(c *gin.Context) (*customer, error) {
+		if c.GetHeader("X-User") == "" {
+			return nil, http.ErrNoCookie
+		}
+		return &customer{ID: c.GetHeader("X-User")}, nil
+	}
+	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
+		addCheckout(router, locks, currentUser, func(c *gin.Context) {
+			lease, _ := lock.From(c)
+			c.String(http.StatusOK, lease.Key())
+		})
+		return nil
+	})
+	assert.Equal(t, http.StatusUnauthorized, post(0, "/checkout", sitetest.Set("X-User", "")).StatusCode)
+	assert.Equal(t, "ann", post(0, "/checkout", sitetest.Set("X-User", "ann")).Text)
+}
+
+func TestBookingHoldsTheUserAndTheDesk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		router := gin.New()
+		addBookings(router, memlock.New(), user, func(*gin.Context) { time.Sleep(time.Minute) })
+		book := func(name, desk string) int {
+			return postInMemory(router, "/desks/"+desk+"/bookings", sitetest.Set("X-User", name)).Code
+		}
+		go book("ann", "1")
+		synctest.Wait()
+		assert.Equal(t, http.StatusTooManyRequests, book("bob", "1"))
+		assert.Equal(t, http.StatusTooManyRequests, book("ann", "2"))
+		assert.Equal(t, http.StatusOK, book("bob", "2"))
+	})
+}
+
+func TestPaymentsToOneShopRunConcurrently(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		router, start := gin.New(), time.Now()
+		require.NoError(t, addTransfers(router, memlock.New(), user, func(c *gin.Context) {
+			time.Sleep(time.Second)
+			c.Status(http.StatusCreated)
+		}, nil))
+		var all sync.WaitGroup
+		for i := range 100 {
+			all.Go(func() {
+				assert.Equal(t, http.StatusCreated, postInMemory(router, "/payments", sitetest.Set("X-User", fmt.Sprint(i)),
+					sitetest.Set("Idempotency-Key", "k"), jsonBody, sitetest.Body(`{"to":"shop"}`)).Code)
+			})
+		}
+		all.Wait()
+		assert.Equal(t, time.Second, time.Since(start))
+	})
+}
+
 func TestOppositeTransfersAreAllServed(t *testing.T) {
 	balances := map[string]*atomic.Int64{"ann": {}, "bob": {}}
 	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
-		return addTransfers(router, locks, user, func(c *gin.Context) {
+		return addTransfers(router, locks, user, nil, func(c *gin.Context) {
 			var body struct{ To string }
 			assert.NoError(t, c.BindJSON(&body))
 			for name, change := range map[string]int64{c.GetHeader("X-User"): -1, body.To: 1} {
@@ -102,6 +169,58 @@ func TestDoubleClickWithoutAKeyDebitsOnce(t *testing.T) {
 	}
 	clicks.Wait()
 	assert.Equal(t, "debit 2", post(0, "/withdrawals", sitetest.Body("6")).Text)
+}
+
+// The client gives up after the debit and before the response, and then repeats its request.
+func TestRepeatAfterTheClientsTimeoutDebitsOnce(t *testing.T) {
+	for name, respond := range map[string]func(c *gin.Context, receipt string){
+		"JSON":       func(c *gin.Context, receipt string) { c.JSON(http.StatusOK, gin.H{"receipt": receipt}) },
+		"large page": func(c *gin.Context, receipt string) { c.String(http.StatusOK, receipt+strings.Repeat(" ", 200_000)) },
+		"after another query": func(c *gin.Context, receipt string) {
+			if err := c.Request.Context().Err(); err != nil { // as a database driver does
+				c.Status(http.StatusInternalServerError)
+				return
+			}
+			c.JSON(http.StatusOK, gin.H{"receipt": receipt})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var debits atomic.Int32
+			patience, giveUp := context.WithCancel(t.Context())
+			defer giveUp()
+			firstEnded := make(chan struct{})
+			noteEnd := sync.OnceFunc(func() { close(firstEnded) })
+			post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
+				router.Use(func(c *gin.Context) {
+					defer noteEnd()
+					c.Set("connection", c.Request.Context())
+					c.Next()
+				})
+				return addUnkeyed(router, locks, user, user, func(c *gin.Context) {
+					debit := debits.Add(1)
+					if debit == 1 {
+						giveUp()
+						<-c.MustGet("connection").(context.Context).Done()
+					}
+					respond(c, fmt.Sprint("debit ", debit))
+				})
+			})
+			require.ErrorIs(t, post(0, "/withdrawals", sitetest.Body("5"), sitetest.Context(patience)).Err, context.Canceled)
+			<-firstEnded
+			repeated := post(1, "/withdrawals", sitetest.Body("5"))
+			require.EqualValues(t, 1, debits.Load())
+			assert.Contains(t, repeated.Text, "debit 1")
+		})
+	}
+}
+
+func TestGorillaRouteLocksItsPathValue(t *testing.T) {
+	router := mux.NewRouter()
+	addGorillaRoute(router, memlock.New(), http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		lease, _ := lock.From(r.Context())
+		_, _ = io.WriteString(w, lease.Key())
+	}))
+	assert.Equal(t, "42", postInMemory(router, "/orders/42").Body.String())
 }
 
 func TestErrorWithStatus200IsNotReplayed(t *testing.T) {
@@ -197,7 +316,8 @@ func TestLaterWorkTakesItsOwnLock(t *testing.T) {
 }
 
 func TestRedsyncOnAnotherClientIsExcluded(t *testing.T) {
-	addr := redistest.Start(t).Addr()
+	server := redistest.Start(t)
+	addr := server.Addr()
 	v8 := redis8.NewClient(&redis8.Options{Addr: addr})
 	defer v8.Close()
 	pool := &redigo.Pool{Dial: func() (redigo.Conn, error) { return redigo.Dial("tcp", addr) }}
@@ -206,24 +326,26 @@ func TestRedsyncOnAnotherClientIsExcluded(t *testing.T) {
 	require.NoError(t, err)
 	defer rue.Close()
 
-	require.NoError(t, withOwnClient(addr, "", func(locks lock.Locker) {
-		for name, pool := range map[string]redsyncredis.Pool{
-			"go-redis v8": goredis8.NewPool(v8),
-			"redigo":      redigopool.NewPool(pool),
-			"rueidis":     rueidispool.NewPool(rueidiscompat.NewAdapter(rue)),
-		} {
-			mutex := redsync.New(pool).NewMutex(name, redsync.WithExpiry(time.Minute))
-			require.NoError(t, mutex.TryLock(), name)
-			_, err := locks.Acquire(t.Context(), name, lock.Options{})
-			require.ErrorIs(t, err, lock.ErrBusy, name)
-			_, err = mutex.Unlock()
-			require.NoError(t, err, name)
+	locks, err := redsynclock.New(server.Client(), redsynclock.WithPrefix(""))
+	require.NoError(t, err)
+	defer locks.Close()
 
-			lease, err := locks.Acquire(t.Context(), name, lock.Options{})
-			require.NoError(t, err, name)
-			var taken *redsync.ErrTaken
-			require.ErrorAs(t, mutex.TryLock(), &taken, name)
-			require.NoError(t, lease.Release(t.Context()))
-		}
-	}))
+	for name, pool := range map[string]redsyncredis.Pool{
+		"go-redis v8": goredis8.NewPool(v8),
+		"redigo":      redigopool.NewPool(pool),
+		"rueidis":     rueidispool.NewPool(rueidiscompat.NewAdapter(rue)),
+	} {
+		mutex := redsync.New(pool).NewMutex(name, redsync.WithExpiry(time.Minute))
+		require.NoError(t, mutex.TryLock(), name)
+		_, err := locks.Acquire(t.Context(), name, lock.Options{})
+		require.ErrorIs(t, err, lock.ErrBusy, name)
+		_, err = mutex.Unlock()
+		require.NoError(t, err, name)
+
+		lease, err := locks.Acquire(t.Context(), name, lock.Options{})
+		require.NoError(t, err, name)
+		var taken *redsync.ErrTaken
+		require.ErrorAs(t, mutex.TryLock(), &taken, name)
+		require.NoError(t, lease.Release(t.Context()))
+	}
 }
