@@ -84,8 +84,8 @@
 // # Outages
 //
 // If the Locker is unavailable, requests get 503 and never 429. A 503 does not always mean an
-// outage: the guard also sends it for a lost lease, and when concurrent requests have filled
-// [WithBodyMemory] or [WithResponseMemory].
+// outage: the guard also sends it for a lost lease, when the process is overloaded, and when
+// concurrent requests have filled [WithBodyMemory] or [WithResponseMemory].
 //
 // [WithFallback] keeps requests running during an outage. Handlers in different processes can
 // then overlap, also shortly before and after the outage, unless the processes share the

@@ -121,7 +121,8 @@ type DeniedError struct{ Denial }
 
 func (d *DeniedError) Error() string { return string(d.Reason) }
 
-// maxTry is the longest time that a Locker takes for an Acquire without Wait.
+// maxTry is the time that the guard allows for one call to a Locker that does not wait for a key.
+// The call itself can take longer, because a Locker's timeouts grow on a busy process.
 const maxTry = time.Second
 
 // join follows an equal request, or executes this one as the leader of later ones.

@@ -17,7 +17,6 @@ var (
 	selector     = regexp.MustCompile(`-(run|bench)[= ]['"]?([^'"\s]+)`)
 	buildTags    = regexp.MustCompile(`-tags[= ](\S+)`)
 	testFunction = regexp.MustCompile(`(?m)^func ((?:Test|Example|Fuzz|Benchmark)\w*)\(`)
-	benchmarkRow = regexp.MustCompile("(?m)^\\| `([a-z]+) ([A-Z]\\w+)` \\|")
 )
 
 // go test succeeds if a name matches nothing, so a reader would not notice an outdated command.
@@ -26,14 +25,7 @@ func TestDocumentedTestsAndBenchmarksExist(t *testing.T) {
 	for _, page := range glob(t, pages...) {
 		text := read(t, page)
 		for _, command := range goTest.FindAllStringSubmatch(text, -1) {
-			module, args := command[1], command[2]
-			if !strings.Contains(args, "-bench=NAME ./middleware/PACKAGE") {
-				checkCommand(t, page, module, args)
-				continue
-			}
-			for _, row := range benchmarkRow.FindAllStringSubmatch(text, -1) {
-				checkCommand(t, page, module, strings.NewReplacer("PACKAGE", row[1], "NAME", row[2]).Replace(args))
-			}
+			checkCommand(t, page, command[1], command[2])
 		}
 	}
 }
