@@ -110,6 +110,9 @@ func (c *trackedConn) untrack() {
 // connection would then cost one timeout. So when a connection that used to work times
 // out, the pools discard every connection that has received nothing in the meantime.
 // They do that before the connection's next use, so no running command is affected.
+//
+// The same applies when a server or a proxy has closed all connections, and go-redis cannot
+// poll their sockets, as with TLS. Each of them would otherwise cost one attempt of a renewal.
 
 var errSuspect = errors.New("redisconn: another idle connection has gone silent")
 
@@ -162,14 +165,18 @@ func (c *trackedConn) SetReadDeadline(t time.Time) error {
 	return c.Conn.SetReadDeadline(t)
 }
 
-// checkSilence ignores timeouts that say nothing about other connections: those of a
+// checkSilence ignores errors that say nothing about other connections: those of a
 // new connection, of an idle subscription, and of a deadline that is too short for the link.
 func (c *trackedConn) checkSilence(err error) {
-	if !errors.Is(err, os.ErrDeadlineExceeded) {
+	if err == nil {
 		return
 	}
 	sent, roundTrip := c.sent.Load(), c.firstRoundTrip.Load()
-	if roundTrip > 0 && sent > c.owner.silentSince.Load() && now()-sent > 2*roundTrip {
+	suspect := c.socket == hiddenSocket{} && !errors.Is(err, net.ErrClosed)
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		suspect = now()-sent > 2*roundTrip
+	}
+	if suspect && roundTrip > 0 && sent > c.owner.silentSince.Load() {
 		c.owner.silentSince.Store(sent)
 	}
 }
