@@ -77,6 +77,16 @@ func (l *Link) SilenceOpen() {
 	l.update(func(r *route) { r.hold(true, true) })
 }
 
+// HoldRequests is like [Link.Silence], but replies and messages still arrive.
+func (l *Link) HoldRequests() {
+	l.update(func(r *route) {
+		r.holdRequests = true
+		for client := range r.clients {
+			client.peer.hold(true)
+		}
+	})
+}
+
 // HoldReplies holds back the replies until [Link.Resume]. Dials succeed, and commands still run.
 func (l *Link) HoldReplies() {
 	l.update(func(r *route) {
