@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -249,40 +250,42 @@ func TestDetachIsBounded(t *testing.T) {
 		for name, most := range map[string]time.Duration{"short": 50 * time.Millisecond, "disabled": 0, "long but unkeyed": time.Hour} {
 			t.Run(fmt.Sprintf("%s/join=%v", name, joined), func(t *testing.T) {
 				eachProtocol(t, func(t *testing.T, p setup) {
-					p.opts = []replay.Option{replay.WithDetach(most)}
-					if joined {
-						p.guard = append(p.guard, middleware.WithJoin(join.New(nil)))
-					}
-					begun, ended, over := make(chan struct{}), make(chan struct{}), make(chan struct{})
-					p.handler = func(w http.ResponseWriter, r *http.Request) {
-						close(begun)
-						select {
-						case <-r.Context().Done():
-							close(ended)
-						case <-over:
+					synctest.Test(t, func(t *testing.T) {
+						p.opts = []replay.Option{replay.WithDetach(most)}
+						if joined {
+							p.guard = append(p.guard, middleware.WithJoin(join.New(nil)))
 						}
-					}
-					s := serve(t, p)
-					t.Cleanup(func() { close(over) })
-					ctx, disconnect := context.WithCancel(t.Context())
-					changes := []change{key("k"), in(ctx)}
-					if most == time.Hour {
-						changes = changes[1:] // without an Idempotency-Key
-					}
-					go s.send(changes...)
-					<-begun
-					start := time.Now()
-					disconnect()
-					select {
-					case <-ended:
-					case <-time.After(patience):
-						require.Fail(t, "the handler was not cancelled")
-					}
-					if most < time.Hour {
-						require.GreaterOrEqual(t, time.Since(start), most)
-						s.free()
-						requireDenied(t, s.get(key("k")), http.StatusConflict, middleware.CutShort, true)
-					}
+						begun, ended, over := make(chan struct{}), make(chan struct{}), make(chan struct{})
+						p.handler = func(w http.ResponseWriter, r *http.Request) {
+							close(begun)
+							select {
+							case <-r.Context().Done():
+								close(ended)
+							case <-over:
+							}
+						}
+						s := serve(t, p)
+						t.Cleanup(func() { close(over) })
+						ctx, disconnect := context.WithCancel(t.Context())
+						changes := []change{key("k"), in(ctx)}
+						if most == time.Hour {
+							changes = changes[1:] // without an Idempotency-Key
+						}
+						go s.send(changes...)
+						<-begun
+						start := time.Now()
+						disconnect()
+						select {
+						case <-ended:
+						case <-time.After(patience):
+							require.Fail(t, "the handler was not cancelled")
+						}
+						if most < time.Hour {
+							require.Equal(t, most, time.Since(start))
+							s.free()
+							requireDenied(t, s.get(key("k")), http.StatusConflict, middleware.CutShort, true)
+						}
+					})
 				})
 			})
 		}

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/stores/pending"
-	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
@@ -27,29 +27,33 @@ func setMaxMemory(t *testing.T, server *redistest.Server, bytes string) {
 
 func TestResultReachesAFullRedisBeforeCloseReturns(t *testing.T) {
 	t.Parallel()
-	for name, freed := range map[string]bool{"memory is freed": true, "giving up is reported": false} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			locks, server := openLocks(t)
-			s := serve(t, setup{locks: locks, handler: func(w http.ResponseWriter, _ *http.Request) {
-				setMaxMemory(t, server, "1")
-				io.WriteString(w, "paid")
-			}})
-			require.Equal(t, "paid", s.get(key("k")).Text)
-			if freed {
-				setMaxMemory(t, server, "0")
-			}
-			require.NoError(t, locks.Close())
+	locks, server := openLocks(t)
+	s := serve(t, setup{locks: locks, handler: func(w http.ResponseWriter, _ *http.Request) {
+		setMaxMemory(t, server, "1")
+		io.WriteString(w, "paid")
+	}})
+	require.Equal(t, "paid", s.get(key("k")).Text)
+	setMaxMemory(t, server, "0")
+	require.NoError(t, locks.Close())
 
-			if !freed {
-				require.Equal(t, []lock.Unprotected{{Feature: "replay", Cause: "result_lost"}}, guardtest.Of[lock.Unprotected](&s.seen))
-				return
-			}
-			require.Empty(t, server.Keys("*:lock"))
-			retry := serve(t, setup{locks: sitetest.OpenLocks(t, server), handler: counting()}).get(key("k"))
-			require.Equal(t, "paid", retry.Text)
-		})
-	}
+	require.Empty(t, server.Keys("*:lock"))
+	retry := serve(t, setup{locks: sitetest.OpenLocks(t, server), handler: counting()}).get(key("k"))
+	require.Equal(t, "paid", retry.Text)
+}
+
+func TestCloseReportsAResultThatItGivesUp(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		locks := sitetest.OpenLinkedLocks(t, link)
+		s := serve(t, setup{locks: locks, handler: func(w http.ResponseWriter, _ *http.Request) {
+			link.Refuse()
+			link.Cut()
+			io.WriteString(w, "paid")
+		}})
+		require.Equal(t, "paid", s.get(key("k")).Text)
+		require.NoError(t, locks.Close())
+		require.Equal(t, "replay/result_lost", s.seen.Problems())
+	})
 }
 
 // A failingStore cannot end claims until it has recovered.

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -162,35 +163,37 @@ func TestFallbackRunsRequestsWithoutRecordingThem(t *testing.T) {
 }
 
 func TestUnrecordedHandlerIsCancelledOnDisconnect(t *testing.T) {
-	t.Parallel()
 	for _, joined := range []bool{false, true} {
 		t.Run(fmt.Sprintf("join=%v", joined), func(t *testing.T) {
-			locks, proxy, _ := proxiedLocks(t)
-			begun, ended, end := make(chan struct{}), make(chan error, 1), make(chan struct{})
-			p := setup{locks: locks, guard: []middleware.Option{middleware.WithFallback(memlock.New())}, handler: func(_ http.ResponseWriter, r *http.Request) {
-				close(begun)
-				select {
-				case <-r.Context().Done():
-				case <-end:
+			bubble.Test(t, func(t *testing.T) {
+				link := bubble.NewStore(t, bubble.Single).NewLink()
+				locks := sitetest.OpenLinkedLocks(t, link)
+				begun, ended, end := make(chan struct{}), make(chan error, 1), make(chan struct{})
+				p := setup{locks: locks, guard: []middleware.Option{middleware.WithFallback(memlock.New())}, handler: func(_ http.ResponseWriter, r *http.Request) {
+					close(begun)
+					select {
+					case <-r.Context().Done():
+					case <-end:
+					}
+					ended <- context.Cause(r.Context())
+				}}
+				if joined {
+					p.guard = append(p.guard, middleware.WithJoin(join.New(locks)))
 				}
-				ended <- context.Cause(r.Context())
-			}}
-			if joined {
-				p.guard = append(p.guard, middleware.WithJoin(join.New(locks)))
-			}
-			s := serve(t, p)
-			t.Cleanup(func() { close(end) })
-			proxy.BlackHole(true)
-			ctx, leave := context.WithCancel(t.Context())
-			go s.send(key("k"), in(ctx))
-			<-begun
-			leave()
-			select {
-			case cause := <-ended:
-				require.NotNil(t, cause)
-			case <-time.After(patience):
-				require.Fail(t, "the handler was not cancelled")
-			}
+				s := serve(t, p)
+				t.Cleanup(func() { close(end) })
+				link.Silence()
+				ctx, leave := context.WithCancel(t.Context())
+				go s.send(key("k"), in(ctx))
+				<-begun
+				leave()
+				select {
+				case cause := <-ended:
+					require.NotNil(t, cause)
+				case <-time.After(patience):
+					require.Fail(t, "the handler was not cancelled")
+				}
+			})
 		})
 	}
 }

@@ -65,7 +65,7 @@ func compile(n int, pkg string, flags []string) (string, error) {
 		return "", err
 	}
 	bin := filepath.Join(dir, fmt.Sprint(n), filepath.Base(pkg))
-	args := append([]string{"build", "-o", bin}, flags...)
+	args := append([]string{"build", "-o", bin, "-buildvcs=false", "-ldflags=-s -w"}, flags...) // Debug data doubles the time.
 	if out, err := exec.Command("go", append(args, pkg)...).CombinedOutput(); err != nil {
 		return "", fmt.Errorf("%w\n%s", err, out)
 	}
