@@ -78,6 +78,19 @@ func TestFailedRenewalIsRepeatedAfterAPause(t *testing.T) {
 	})
 }
 
+func TestPatientRenewalEndsWithASuccessOrTheRelease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScript(replies{"Extend": {silence, failure, success, silence}})
+		lease := hold(t, s.open(t, s), lock.Options{})
+		time.Sleep(10 * time.Second)
+		require.NoError(t, lease.Release(t.Context()))
+		time.Sleep(time.Minute)
+		calls := s.timesOf("Extend")
+		assert.Equal(t, []time.Duration{calls[0], calls[3]}, s.timesOf("patient start"))
+		assert.Equal(t, []time.Duration{calls[2], 10 * time.Second}, s.timesOf("patient end"))
+	})
+}
+
 func TestShortLeaseSurvivesASilentConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScript(replies{"Extend": {silence, success}, "Interrupted": {silence}})

@@ -98,15 +98,20 @@ func (s *script) claimsOf(method string) []lockcore.Claim {
 	return slices.Clone(s.claims[method])
 }
 
-func (s *script) call(ctx context.Context, method string, c lockcore.Claim) error {
+// record returns the number of calls of method, including this one.
+func (s *script) record(method string, c lockcore.Claim) int {
 	s.mu.Lock()
-	r := success
-	if list := s.replies[method]; len(list) > 0 {
-		r = list[min(len(s.times[method]), len(list)-1)]
-	}
+	defer s.mu.Unlock()
 	s.times[method] = append(s.times[method], s.now())
 	s.claims[method] = append(s.claims[method], c)
-	s.mu.Unlock()
+	return len(s.times[method])
+}
+
+func (s *script) call(ctx context.Context, method string, c lockcore.Claim) error {
+	calls, r := s.record(method, c), success
+	if list := s.replies[method]; len(list) > 0 {
+		r = list[min(calls, len(list))-1]
+	}
 	if r.arrived {
 		ctx = context.WithoutCancel(ctx)
 	}
@@ -126,6 +131,10 @@ func (s *script) Wait(ctx context.Context, _ string, _ int, last time.Time) {
 }
 
 func (s *script) Extend(ctx context.Context, c lockcore.Claim) error {
+	if lockcore.IsPatient(ctx) {
+		s.record("patient start", c)
+		defer s.record("patient end", c)
+	}
 	return s.call(ctx, "Extend", c)
 }
 
@@ -157,7 +166,7 @@ type sessionScript struct{ *script }
 
 func (sessionScript) TTL() time.Duration { return 3 * time.Second }
 
-func (s sessionScript) Abandon(c lockcore.Claim) { _ = s.call(context.Background(), "Abandon", c) }
+func (s sessionScript) Abandon(c lockcore.Claim) { s.record("Abandon", c) }
 
 // A fairScript is a FairBackend.
 type fairScript struct{ *script }

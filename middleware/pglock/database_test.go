@@ -120,6 +120,20 @@ func TestClosedIdleConnectionsCauseNoError(t *testing.T) {
 	require.NoError(t, lease.Release(t.Context()))
 }
 
+func TestRenewalOnAClosedConnectionIsNoOutage(t *testing.T) {
+	t.Parallel()
+	url := pgtest.Database(t)
+	admin := migrated(t, url)
+	var events guardtest.Events
+	l := open(t, pgtest.Pool(t, url+"&application_name=idle"), pglock.WithObserver(events.Observe))
+	_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: 4 * time.Second})
+	require.NoError(t, err)
+	awaitRenewal(t, admin)
+	execSQL(t, admin, "SELECT pg_terminate_backend(pid) FROM "+sessions+" AND application_name = 'idle'")
+	awaitRenewal(t, admin)
+	require.Empty(t, events.All())
+}
+
 func TestStandbyIsUnavailableUntilItIsPromoted(t *testing.T) {
 	t.Parallel()
 	srv := pgtest.Start(t)

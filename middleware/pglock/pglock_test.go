@@ -98,6 +98,14 @@ func awaitCount(t testing.TB, pool *pgxpool.Pool, from string, want int) {
 	}
 }
 
+// awaitRenewal waits for the next renewal of the only lease.
+func awaitRenewal(t testing.TB, pool *pgxpool.Pool) {
+	t.Helper()
+	var expiry string
+	require.NoError(t, pool.QueryRow(t.Context(), "SELECT expires_at::text FROM reqlock_locks").Scan(&expiry))
+	awaitCount(t, pool, "reqlock_locks WHERE expires_at > '"+expiry+"'", 1)
+}
+
 // awaitAvailable waits for the end of an outage.
 func awaitAvailable(t *testing.T, l lock.Locker) {
 	t.Helper()

@@ -117,9 +117,7 @@ func TestSaveCausesNoFalseConflicts(t *testing.T) {
 		disturb := func() {
 			_, err := other.locks.Acquire(t.Context(), t.Name(), lock.Options{Wait: 50 * time.Millisecond})
 			require.ErrorIs(t, err, lock.ErrBusy)
-			var expiry string
-			require.NoError(t, pod.pool.QueryRow(t.Context(), "SELECT expires_at::text FROM reqlock_locks").Scan(&expiry))
-			awaitCount(t, pod.pool, "reqlock_locks WHERE expires_at > '"+expiry+"'", 1)
+			awaitRenewal(t, pod.pool)
 		}
 		pod.serve(t, "a", func(_ http.ResponseWriter, r *http.Request) {
 			tx := pod.charge(t, pgx.Serializable)
