@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/inspecttest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
@@ -25,40 +26,50 @@ import (
 )
 
 func TestConformance(t *testing.T) {
-	t.Parallel()
-	conformance(t, 0)
+	guardtest.ConformanceInBubbles(t, bubble.Test, func(t *testing.T) locktest.Fixture {
+		store := bubble.NewStore(t, bubble.Single)
+		link := store.NewLink() // without latency, because concurrent calls of Release wait for a mutex
+		return locktest.Fixture{
+			Locker: open(t, link.Client(), defaultTimeout),
+			Peer:   open(t, store.NewLink().Client(), defaultTimeout),
+			Lose:   func(key string) { store.Servers[0].Del(lockKey(key)) },
+			Break:  link.Silence,
+			Heal:   link.Resume,
+		}
+	}, "thousands of keys can be held concurrently") // takes seconds on miniredis
 }
 
-// conformance tests a Locker with opts against a peer without them. A poolSize of 0
-// selects the default.
-func conformance(t *testing.T, poolSize int, opts ...redislock.Option) {
-	var shared *redistest.Server
-	guardtest.Conformance(t, func(sub *testing.T) locktest.Fixture {
-		if sub == t {
-			shared = redistest.Start(t)
-		}
+func TestProtocol(t *testing.T) {
+	t.Parallel()
+	guardtest.Protocol(t, onRedis(t, 0))
+}
+
+// onRedis starts a server, and returns the function that opens a Fixture on it. Only the Fixture's
+// Locker has opts. A poolSize of 0 selects the default.
+func onRedis(t *testing.T, poolSize int, opts ...redislock.Option) func(*testing.T) locktest.Fixture {
+	shared := redistest.Start(t)
+	return func(t *testing.T) locktest.Fixture {
 		server := shared
-		if guardtest.BreaksBackend(sub) { // awaitWarm counts the commands of the whole server
-			server = redistest.Start(sub)
+		if guardtest.BreaksBackend(t) { // awaitWarm counts the commands of the whole server
+			server = redistest.Start(t)
 		}
-		proxy, prefix := redistest.NewProxy(sub, server.Addr()), rand.Text()
-		l := open(sub, dialPool(sub, proxy.Addr(), poolSize), append(slices.Clip(opts), redislock.WithPrefix(prefix), conformanceTimeout(sub))...)
-		if guardtest.BreaksBackend(sub) { // Otherwise Heal can cut a background dial, which starts another outage.
-			release(sub, acquire(sub, l, "warm", lock.Options{}))
-			awaitWarm(sub, 1, server)
+		proxy, prefix := redistest.NewProxy(t, server.Addr()), rand.Text()
+		l := open(t, dialPool(t, proxy.Addr(), poolSize), append(slices.Clip(opts), redislock.WithPrefix(prefix), conformanceTimeout(t))...)
+		if guardtest.BreaksBackend(t) { // Otherwise Heal can cut a background dial, which starts another outage.
+			release(t, acquire(t, l, "warm", lock.Options{}))
+			awaitWarm(t, 1, server)
 		}
 		return locktest.Fixture{
 			Locker: l,
-			Peer:   open(sub, server.Client(), redislock.WithPrefix(prefix)),
+			Peer:   open(t, server.Client(), redislock.WithPrefix(prefix)),
+			MinTTL: 1500 * time.Millisecond,
 			Lose: func(key string) {
-				require.NoError(sub, server.Client().Del(sub.Context(), prefix+"{"+key+"}:lock").Err())
+				require.NoError(t, server.Client().Del(t.Context(), prefix+"{"+key+"}:lock").Err())
 			},
 			Break: func() { proxy.BlackHole(true) },
 			Heal:  func() { proxy.BlackHole(false) },
-			// A busy machine can delay a renewal by more than the default allows.
-			MinTTL: 1500 * time.Millisecond,
 		}
-	})
+	}
 }
 
 func conformanceTimeout(t *testing.T) redislock.Option {

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/reservationstest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -22,6 +23,11 @@ import (
 	"github.com/reqlock/reqlock/middleware/recordstest"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
+
+func TestRedisConformance(t *testing.T) {
+	t.Parallel()
+	guardtest.Conformance(t, onRedis(t, 0))
+}
 
 func TestClusterConformance(t *testing.T) {
 	t.Parallel()
@@ -92,7 +98,7 @@ func TestQuorumConformance(t *testing.T) {
 // With one connection for each kind of call, concurrent calls always form batches.
 func TestSingleShardConformance(t *testing.T) {
 	t.Parallel()
-	conformance(t, 1, redislock.WithSingleShard())
+	guardtest.Conformance(t, onRedis(t, 1, redislock.WithSingleShard()))
 }
 
 func TestClusterStoreConformance(t *testing.T) {
