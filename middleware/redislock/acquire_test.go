@@ -232,8 +232,14 @@ func TestSameWorkErrorIdentifiesTheRun(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	local, remote := open(t, server.Client()), open(t, server.Client())
-	for _, work := range []string{"w", "with spaces. and dots", strings.Repeat("long", 100), "\xff"} {
+	for work, inToken := range map[string]string{ // a token contains short, URL-safe Work, or else a digest
+		"w":                         `\.w$`,
+		"with spaces. and dots":     `\.%[0-9a-f]{64}$`,
+		strings.Repeat("long", 100): `\.%[0-9a-f]{64}$`,
+		"\xff":                      `\.%[0-9a-f]{64}$`,
+	} {
 		lease := acquire(t, local, "key", lock.Options{Work: work})
+		require.Regexp(t, inToken, server.Client().Get(t.Context(), lockKey("key")).Val())
 		var run string
 		for _, l := range []*redislock.Locker{local, remote} {
 			for _, wait := range []time.Duration{0, time.Second} {

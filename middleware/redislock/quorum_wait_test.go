@@ -1,6 +1,8 @@
 package redislock_test
 
 import (
+	"context"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -121,4 +123,55 @@ func TestQuorumContendersProgressWithABareMajority(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The first waiter is cancelled while the members' grants are on their way. Its roll-back is the
+// last of its commands to arrive, so only that command can wake the second waiter.
+func TestQuorumRollBackOfACancelledWaiterWakesTheNext(t *testing.T) {
+	onServers(t, 3, func(t *testing.T, q fakes) {
+		var waiterToken atomic.Value
+		l := q.openWith(func(f *fake) *redis.Client {
+			client := f.client()
+			client.AddHook(beforeCommand(func(cmd redis.Cmder) {
+				const leaveArgs = 3 + 5 + 3 // the command, KEYS and ARGV of quorum_leave.lua
+				if args := cmd.Args(); len(args) <= leaveArgs && *args[8].(*string) != waiterToken.Load() {
+					time.Sleep(50 * time.Millisecond)
+				}
+			}))
+			return client
+		})
+		lease := acquire(t, q.peer(), "key", lock.Options{TTL: longTTL})
+		ctx, cancel := context.WithCancel(t.Context())
+		first := startWaiter(ctx, l, lock.Options{})
+		waiterToken.Store(q[0].queue()[0].Member)
+		second := startWaiter(t.Context(), q.peer(), lock.Options{})
+		q.each(func(f *fake) { f.link.Delay(latency, 20*time.Millisecond) })
+		release(t, lease)
+		time.Sleep(30 * time.Millisecond) // the wake-up message has arrived
+		require.True(t, q[0].locked("key"))
+		cancel()
+		require.ErrorIs(t, (<-first).err, context.Canceled)
+		release(t, requireGranted(t, second, 200*time.Millisecond))
+	})
+}
+
+// A quorum compares Work only within the process.
+func TestQuorumComparesWorkWithTheLocalHolder(t *testing.T) {
+	onServers(t, 3, func(t *testing.T, q fakes) {
+		l := q.open()
+		lease := acquire(t, l, "key", lock.Options{Work: "same"})
+		o := lock.Options{Work: "same", Wait: time.Second, Interrupt: true}
+		_, err := l.Acquire(t.Context(), "key", o)
+		var same *lock.SameError
+		require.ErrorAs(t, err, &same)
+
+		o.Except = []string{same.Run}
+		_, err = l.Acquire(t.Context(), "key", o)
+		require.ErrorIs(t, err, lock.ErrBusy)
+		require.NoError(t, context.Cause(lease.Context()), "equal Work must not interrupt")
+
+		o.Work = "other"
+		startWaiter(t.Context(), l, o)
+		require.ErrorIs(t, context.Cause(lease.Context()), lock.ErrInterrupted)
+	})
 }

@@ -145,3 +145,14 @@ func TestRenewalHasUntilItsLeaseEnds(t *testing.T) {
 		requireAlive(t, lease, 2*ttl)
 	})
 }
+
+// Each reply takes longer than the timeout of a call.
+func TestReservationRenewalHasUntilItsDeadline(t *testing.T) {
+	inBubble(t, func(t *testing.T, f *fake) {
+		s := f.open().Reservations()
+		r := reservationOf(1, manyTokens)
+		reserve(t, s, "subject", r)
+		f.delay(2 * time.Second)
+		require.NoError(t, s.Renew(cancelAfter(t, patience), "subject", r.ID, time.Minute))
+	})
+}
