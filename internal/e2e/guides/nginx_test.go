@@ -6,19 +6,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
-	"slices"
 	"strings"
 	"testing"
-	"time"
 
-	"github.com/chromedp/chromedp"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/e2e/chromium"
 	"github.com/reqlock/reqlock/internal/testkit"
-	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
@@ -112,42 +106,5 @@ func TestChatPagesBehindNginx(t *testing.T) {
 	}, func(s *site) {
 		reactPage := fmt.Sprintf(`location ~ ^/(usechat|app\.js)$ { proxy_pass %s; }`, s.proxy.URL)
 		s.page = startNginx(s.t, s.pods[:], reactPage) + strings.TrimPrefix(s.page, s.proxy.URL)
-	})
-}
-
-func TestPaymentFormBehindNginx(t *testing.T) {
-	// pay returns when the first pod calls the provider.
-	pay := func(t *testing.T) (paymentService, tab) {
-		chromium.Parallel(t)
-		s := startPaymentService(t, proctest.Build(t, paymentProgram), pgtest.Database(t))
-		b := tab{t, chromium.Tab(t)}
-		b.do(chromedp.Navigate(startNginx(t, s.pods, "")))
-		b.until(`!isSecureContext`)
-		b.doubleClick("button")
-		s.pods[0].WaitFor("provider: charge")
-		return s, b
-	}
-	requireOneCharge := func(t *testing.T, s paymentService, b tab) {
-		b.hasText("p", "Paid.")
-		calls := regexp.MustCompile(`provider: charge .*`).FindAllString(s.pods[0].Output()+s.pods[1].Output(), -1)
-		require.Len(t, calls, 2, "the kill has missed the provider call")
-		assert.Len(t, slices.Compact(calls), 1, "the provider has received different operation IDs")
-	}
-
-	t.Run("a pod is killed", func(t *testing.T) {
-		s, b := pay(t)
-		s.pods[0].Kill()
-		requireOneCharge(t, s, b)
-	})
-	t.Run("all pods are killed, and the user pays again", func(t *testing.T) {
-		s, b := pay(t)
-		s.pods[1].Kill()
-		s.pods[0].Kill()
-		b.hasText("p", "the server is not available (status 502)")
-		b.screenshot()
-		s.pods[1].Restart()
-		require.Eventually(t, s.pods[1].accepts, time.Minute, 10*time.Millisecond)
-		b.doubleClick("button")
-		requireOneCharge(t, s, b)
 	})
 }

@@ -38,7 +38,7 @@ func TestPaymentGuideSteps(t *testing.T) {
 
 	promised := submatches(`# (\d{3})\b`, strings.Join(codeBlocks(t, "payments.md", "sh"), ""))
 	assert.Equal(t, promised, submatches(`HTTP/1.1 (\d{3})`, output), output)
-	assert.NotContains(t, read(t, filepath.Join(dir, "pod1.log")), "provider: refund", "a resolved refund has run again")
+	assert.Equal(t, 1, strings.Count(read(t, filepath.Join(dir, "provider.log")), "POST /refunds"))
 }
 
 func submatches(pattern, text string) (all []string) {
@@ -60,7 +60,7 @@ go() {
 	command go "$@"
 	if [ "$1 $2" = "mod init" ]; then
 		cp "$CLONE"/internal/e2e/go.{mod,sum} .
-		command go mod edit -module="$3" -replace=github.com/reqlock/reqlock="$CLONE"
+		command go mod edit -module="$3" -replace=github.com/reqlock/reqlock="$CLONE" -droptool=github.com/reqlock/reqlock/internal/e2e/chaos
 	fi
 }
 `
@@ -84,6 +84,7 @@ func runSteps(t *testing.T, guide, dir string, env ...string) (output string, po
 		require.NoError(t, err)
 		ports = append(ports, fmt.Sprint(8081+i), port)
 	}
+	ports = append(ports, "localhost:8083", redistest.FreeAddr(t)) // the payment provider
 	clone, err := filepath.Abs("../../..")
 	require.NoError(t, err)
 	cmd := exec.Command(testkit.Program(t, "bash", "apt-get install bash"), "-ec", strings.NewReplacer(ports...).Replace(script))

@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/gin-gonic/gin"
-	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	webhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 
@@ -22,7 +21,6 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/pglock"
 	"github.com/reqlock/reqlock/middleware/preset"
-	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 //go:embed index.html
@@ -36,8 +34,9 @@ func main() {
 	check(pglock.Migrate(ctx, pool))
 	locks := must(pglock.New(pool))
 	defer locks.Close()
+	s := service{pool}
 	if len(os.Args) > 1 {
-		check(repair(ctx, locks, os.Args[1:]))
+		check(s.repair(ctx, locks, os.Args[1:]))
 		return
 	}
 
@@ -56,94 +55,10 @@ func main() {
 	router.Use(gin.Recovery(), ginlock.QuietAborts())
 	router.GET("/", func(c *gin.Context) { c.Data(http.StatusOK, "text/html; charset=utf-8", page) })
 	router.GET("/reqlock.js", gin.WrapF(browser.ServeScript))
-	router.POST("/orders/:order/pay", authenticate, ginlock.Wrap(payments), transact(pool, pay))
-	router.POST("/orders/:order/refund", authenticate, ginlock.Wrap(refunds), refund)
-	router.POST("/webhooks", ginlock.Wrap(events), transact(pool, receive))
+	router.POST("/orders/:order/pay", authenticate, ginlock.Wrap(payments), s.pay)
+	router.POST("/orders/:order/refund", authenticate, ginlock.Wrap(refunds), s.refund)
+	router.POST("/webhooks", ginlock.Wrap(events), s.receive)
 	serve(router)
-}
-
-type action func(context.Context, *gin.Context, pgx.Tx) (status int, body gin.H, err error)
-
-// transact commits an action's changes together with its response.
-func transact(pool *pgxpool.Pool, act action) gin.HandlerFunc {
-	return func(c *gin.Context) {
-		ctx := c.Request.Context()
-		tx, err := pool.Begin(ctx)
-		if failed(c, err) {
-			return
-		}
-		defer tx.Rollback(ctx)
-		status, body, err := act(ctx, c, tx)
-		if failed(c, err) {
-			return
-		}
-		saved, err := replay.SaveJSON(ctx, pglock.Tx(tx), status, body)
-		// A cancelled COMMIT skips the synchronous standby, so a failover could lose a confirmed payment.
-		if !failed(c, err) && !failed(c, tx.Commit(context.WithoutCancel(ctx))) {
-			saved.Send(c.Writer)
-		}
-	}
-}
-
-func failed(c *gin.Context, err error) bool {
-	if err != nil {
-		log.Print(err)
-		c.JSON(http.StatusServiceUnavailable, gin.H{"error": "try again"})
-	}
-	return err != nil
-}
-
-func pay(ctx context.Context, c *gin.Context, tx pgx.Tx) (int, gin.H, error) {
-	order := c.Param("order")
-	var paid bool
-	switch err := tx.QueryRow(ctx, "SELECT paid FROM orders WHERE id = $1", order).Scan(&paid); {
-	case errors.Is(err, pgx.ErrNoRows):
-		return http.StatusNotFound, gin.H{"error": "unknown order"}, nil
-	case err != nil:
-		return 0, nil, err
-	case paid:
-		return http.StatusGone, gin.H{"error": "already paid"}, nil
-	}
-	if err := callProvider(ctx, "charge", order); err != nil {
-		return 0, nil, err
-	}
-	_, err := tx.Exec(ctx, "UPDATE orders SET paid = true WHERE id = $1", order)
-	return http.StatusCreated, gin.H{"paid": order}, err
-}
-
-// refund only asks the provider, which checks the charge and then sends a webhook.
-func refund(c *gin.Context) {
-	if !failed(c, callProvider(c.Request.Context(), "refund", c.Param("order"))) {
-		c.Status(http.StatusAccepted)
-	}
-}
-
-// callProvider simulates your provider. Send operation as its idempotency key.
-func callProvider(ctx context.Context, call, order string) error {
-	operation, _ := replay.OperationID(ctx)
-	log.Printf("provider: %s %q %s", call, order, operation)
-	time.Sleep(2 * time.Second)
-	return nil
-}
-
-func receive(ctx context.Context, c *gin.Context, tx pgx.Tx) (int, gin.H, error) {
-	var event struct{ Type, Order string }
-	err := c.ShouldBindJSON(&event)
-	if err == nil && event.Type == "refunded" {
-		_, err = tx.Exec(ctx, "INSERT INTO refunds VALUES ($1)", event.Order)
-	}
-	return http.StatusOK, gin.H{}, err
-}
-
-func repair(ctx context.Context, locks *pglock.Locker, args []string) error {
-	recorder := must(replay.For(locks, 24*time.Hour))
-	switch {
-	case len(args) == 3 && args[0] == "resolve":
-		return recorder.Resolve(ctx, locks, args[1], args[2], replay.Response{Status: http.StatusAccepted})
-	case len(args) == 3 && args[0] == "allow-retry":
-		return recorder.AllowRetry(ctx, locks, args[1], args[2])
-	}
-	return errors.New("usage: payments [resolve|allow-retry KEY OPERATION]")
 }
 
 // authenticate accepts two fixed tokens. Replace it, and check access to the order.
