@@ -23,6 +23,7 @@ package bubble
 
 import (
 	"runtime"
+	"runtime/debug"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -36,6 +37,8 @@ import (
 func Test(t *testing.T, f func(t *testing.T)) {
 	t.Helper()
 	t.Setenv("REQLOCK_BUBBLE", t.Name()) // panics in a parallel test
+	// miniredis allocates a Lua interpreter for each script, and a test has a small heap.
+	defer debug.SetGCPercent(debug.SetGCPercent(800))
 	emptyPools()
 	defer emptyPools()
 	synctest.Test(t, func(t *testing.T) {
