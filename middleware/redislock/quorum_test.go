@@ -180,30 +180,36 @@ func TestQuorumWorksWithASilentMember(t *testing.T) {
 
 // A majority of the members has restarted, and the key is free.
 func TestQuorumGracePeriodIsUnavailableNotBusy(t *testing.T) {
-	onServers(t, 3, func(t *testing.T, q fakes) {
-		l := q.open()
-		q.majority().each((*fake).restart)
-		for _, wait := range []time.Duration{0, time.Second} {
-			requireGraceLeft(t, l, lock.Options{TTL: outageTTL, Wait: wait}, outageTTL)
-		}
-		release(t, acquire(t, l, "free", lock.Options{TTL: outageTTL, Wait: patience}))
-	})
+	for _, n := range []int{3, 4} {
+		t.Run(fmt.Sprint(n, " servers"), func(t *testing.T) {
+			onServers(t, n, func(t *testing.T, q fakes) {
+				l := q.open()
+				q.majority().each((*fake).restart)
+				q[n-1].delay(10 * time.Millisecond) // the refusals of the others end each attempt
+				for _, wait := range []time.Duration{0, time.Second} {
+					requireGraceLeft(t, l, lock.Options{TTL: outageTTL, Wait: wait}, outageTTL)
+				}
+				release(t, acquire(t, l, "free", lock.Options{TTL: outageTTL, Wait: patience}))
+			})
+		})
+	}
 }
 
 // Half of the members are no majority, but they are enough to refuse a lock. That must not
-// count as an outage.
+// count as an outage, and a waiter must wait for a message instead of polling.
 func TestQuorumOfEvenSizeReportsAHeldKeyAsBusy(t *testing.T) {
 	onServers(t, 4, func(t *testing.T, q fakes) {
 		l := q.open()
 		held := acquire(t, q.peer(), "key", lock.Options{})
-		q[0].delay(10 * time.Millisecond)
-		q[1].delay(10 * time.Millisecond)
-		for _, wait := range []time.Duration{0, 100 * time.Millisecond} {
-			_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: wait})
-			require.ErrorIs(t, err, lock.ErrBusy)
-		}
+		_, err := l.Acquire(t.Context(), "key", lock.Options{})
+		require.ErrorIs(t, err, lock.ErrBusy)
+
+		pending := startWaiter(t.Context(), l, lock.Options{})
+		q[0].takeCalls()
+		time.Sleep(time.Second)
+		require.Zero(t, len(q[0].takeScripts()))
 		release(t, held)
-		release(t, acquire(t, l, "key", lock.Options{Wait: time.Second}))
+		release(t, requireGrantedNow(t, pending))
 	})
 }
 

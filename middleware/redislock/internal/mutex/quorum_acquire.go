@@ -224,12 +224,13 @@ func (a *attempt) busyResult() acquireResult {
 	}
 	slices.Sort(freeIn)
 	grants := a.votes.count(yes)
-	lacking := a.quorum.Majority - grants
+	// In a quorum of even size, fewer refusals than a majority end the attempt.
+	lacking := min(a.quorum.Majority-grants, len(freeIn))
 	r.inGrace = a.votes.count(func(v *vote) bool { return v.acquire.inGrace }) >= lacking
 	switch {
 	case grants > 0 && !r.inGrace: // probably a split vote, which the other attempt rolls back soon
 		r.freeIn = rand.N(maxSplitPause)
-	case lacking > 0 && lacking <= len(freeIn):
+	case lacking > 0:
 		r.freeIn = freeIn[lacking-1]
 	}
 	a.lease.notified = grants == 0 && a.subscribed >= a.quorum.Majority
