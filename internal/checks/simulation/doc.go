@@ -1,0 +1,8 @@
+// Package simulation checks docs/reference/guarantees.md under random faults. It contains only tests.
+//
+// Three pods, their Redis servers and their clients run in one bubble, on a fake clock. A seed
+// determines the requests and the faults, but not Go's scheduling or the Lockers' jitter. A failure
+// therefore prints the history of its run, and a seed may need several runs to fail again:
+//
+//	go test ./internal/checks/simulation -run Guarantees/redislock/quorum -seed 7 -count 10
+package simulation

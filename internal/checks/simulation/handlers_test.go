@@ -1,0 +1,148 @@
+package simulation_test
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"strconv"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/once"
+	"github.com/reqlock/reqlock/middleware/quota"
+)
+
+// A requestBody names the message, which has the instructions for the handler.
+type requestBody struct{ Message int }
+
+// stream sends one event of a model's answer in each step. It returns normally when it is
+// cancelled, so the guard must abort the response.
+func (s *simulation) stream(w http.ResponseWriter, r *http.Request) {
+	send := func(data string) {
+		_, _ = fmt.Fprintf(w, "data: %s\n\n", data)
+		_ = http.NewResponseController(w).Flush()
+	}
+	const chunk = `{"object":"chat.completion.chunk","choices":[{"index":0,"delta":{"content":%q},"finish_reason":%s}]}`
+	s.work(r.Context(), s.messageOf(r), func(event string, last bool) {
+		w.Header().Set("Content-Type", "text/event-stream")
+		if !last {
+			send(fmt.Sprintf(chunk, event, "null"))
+			return
+		}
+		send(fmt.Sprintf(chunk, event, `"stop"`))
+		send("[DONE]")
+	})
+}
+
+// pay responds with all its events at the end.
+func (s *simulation) pay(w http.ResponseWriter, r *http.Request) {
+	if events, err := s.collect(r.Context(), s.messageOf(r)); err == nil {
+		respond(w, http.StatusCreated, responseBody{Events: events})
+	}
+}
+
+// consume is like pay, but uses package once instead of a guard.
+func (s *simulation) consume(w http.ResponseWriter, r *http.Request, jobs *once.Runner) {
+	m := s.messageOf(r)
+	events, _, err := once.Do(r.Context(), jobs, m.key, func(ctx context.Context) ([]string, error) { return s.collect(ctx, m) })
+	var body responseBody
+	switch {
+	case err == nil:
+		respond(w, http.StatusOK, responseBody{Events: events})
+		return
+	case errors.Is(err, once.ErrOutcomeUnknown):
+		body.Error.Code = "outcome_unknown"
+	case errors.Is(err, once.ErrInProgress):
+		body.Error.Code = "in_progress"
+	case errors.Is(err, lock.ErrUnavailable), errors.Is(err, lock.ErrLost), r.Context().Err() != nil:
+		body.Error.Code = "unavailable"
+	default:
+		body.Error.Code = err.Error()
+	}
+	respond(w, http.StatusServiceUnavailable, body)
+}
+
+func respond(w http.ResponseWriter, status int, body responseBody) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(body)
+}
+
+func (s *simulation) messageOf(r *http.Request) *message {
+	var body requestBody
+	if json.NewDecoder(r.Body).Decode(&body) != nil {
+		panic(http.ErrAbortHandler) // the client has left
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.messages[body.Message]
+}
+
+func (s *simulation) collect(ctx context.Context, m *message) (events []string, err error) {
+	if !s.work(ctx, m, func(event string, _ bool) { events = append(events, event) }) {
+		return nil, context.Cause(ctx)
+	}
+	return events, nil
+}
+
+// work records a run, and calls emit after each step. It reports whether it has done all steps.
+func (s *simulation) work(ctx context.Context, m *message, emit func(event string, last bool)) (finished bool) {
+	r := s.beginRun(ctx, m)
+	ended := make(chan struct{})
+	go s.watchLease(r, ended)
+	defer close(ended)
+	defer func() { s.endRun(r, finished) }()
+	if reservation, ok := quota.From(ctx); ok {
+		defer func() { _ = reservation.Settle(ctx, 1) }() // a failure is repeated in the background
+	}
+
+	if m.uncancellable {
+		ctx = context.WithoutCancel(ctx)
+	}
+	if m.losesLease {
+		s.disturb(r.visit.pod, disturbance{kind: silence, servers: s.allServers()}, ttl+time.Second)
+	}
+	for step := range m.steps {
+		if !base.Sleep(ctx, m.stepTime) {
+			return false
+		}
+		emit(m.event(r.id, step), step == m.steps-1)
+	}
+	return true
+}
+
+func (s *simulation) beginRun(ctx context.Context, m *message) *run {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	lease, _ := lock.From(ctx)
+	r := &run{
+		id: "run" + strconv.Itoa(len(s.runs)), message: m, visit: ctx.Value(visitKey{}).(*visit),
+		ctx: ctx, key: lease.Key(), fence: lease.Fence(), started: time.Now(),
+	}
+	if !r.visit.pod.alive() { // the goroutines of a dead pod still exist, but must have no effect
+		panic(http.ErrAbortHandler)
+	}
+	s.logf("%v begins", r)
+	context.AfterFunc(ctx, func() { s.locked(func() { r.cancelled = time.Now() }) })
+	s.checkExclusion(r)
+	s.checkCapacity(r)
+	s.runs = append(s.runs, r)
+	return r
+}
+
+func (s *simulation) endRun(r *run, finished bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	r.ended, r.cause = time.Now(), context.Cause(r.ctx)
+	if !r.visit.pod.alive() {
+		return
+	}
+	r.finished = finished
+	s.logf("%v ends: finished %t, cause %v", r, finished, r.cause)
+	if finished && errors.Is(r.cause, lock.ErrLost) {
+		s.noteFault(outlivedLease, "%v", r)
+	}
+}

@@ -1,0 +1,154 @@
+package simulation_test
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"time"
+)
+
+// A route is a guard of the pods, or package once.
+type route string
+
+const (
+	lockRoute      route = "lock"
+	interruptRoute route = "interrupt"
+	joinRoute      route = "join"
+	chatRoute      route = "chat" // preset.Chat with a budget and slots; on a quorum only join, replay and the budget
+	paymentRoute   route = "payment"
+	jobRoute       route = "job"
+)
+
+var routes = []route{lockRoute, interruptRoute, joinRoute, chatRoute, chatRoute, paymentRoute, jobRoute}
+
+// recorded reports whether a retry gets the result of the first attempt.
+func (r route) recorded() bool { return r == chatRoute || r == paymentRoute || r == jobRoute }
+
+// A message is one action of a user. Its duplicates and retries are equal requests.
+type message struct {
+	index     int
+	id        string // also the Idempotency-Key
+	route     route
+	key, user string
+
+	steps         int
+	stepTime      time.Duration
+	uncancellable bool // the handler ignores its context
+	losesLease    bool // the handler's pod loses Redis for longer than the TTL
+
+	// The simulation's mutex guards the fields below.
+	stopSent, stopped time.Time // the start and the successful end of a Stop; zero without one
+	served            bool      // whether a client has received a complete response
+}
+
+// event returns the text that a run sends in a step.
+func (m *message) event(runID string, step int) string {
+	return fmt.Sprintf("%s %s %d", runID, m.id, step)
+}
+
+// A sender is one client that sends a message.
+type sender struct {
+	*message
+	pod        int           // the pod of the first attempt; each retry goes to the next pod
+	attempts   int           // the limit
+	leaveAfter time.Duration // when the client leaves its first attempt, or 0
+	timeout    time.Duration // the outer deadline of the first attempt, or 0
+}
+
+// A moment is a time at which a request on a pod is due to begin, to renew its lease or to end.
+type moment struct {
+	at  time.Duration
+	pod int
+}
+
+// loadRounds is the number of bursts for each element of routes.
+const loadRounds = 10
+
+// scheduleLoad sends bursts of messages that compete for one key, or for one budget and pool.
+func (s *simulation) scheduleLoad(random *rand.Rand) (busy []moment) {
+	for burst, r := range slices.Repeat(routes, loadRounds) {
+		at, key := between(random, 0, duration), fmt.Sprint(r, random.IntN(3))
+		for range 1 + random.IntN(3) {
+			m := s.newMessage(r, key)
+			m.steps, m.stepTime = 1+random.IntN(4), between(random, time.Millisecond, 300*time.Millisecond)
+			if random.IntN(8) == 0 { // needs renewals
+				m.steps, m.stepTime = 3, between(random, ttl/8, ttl/2)
+			}
+			m.uncancellable = r != interruptRoute && random.IntN(4) == 0
+			if r == chatRoute {
+				m.steps += 2 // so that there is something to resume
+				m.key, m.user = fmt.Sprint(r, random.IntN(4)), users[burst%len(users)]
+			}
+			busy = append(busy, s.scheduleSenders(random, m, at+between(random, 0, 300*time.Millisecond))...)
+		}
+	}
+	s.scheduleLatePayments(random)
+	return append(busy, s.scheduleLongHolders(random)...)
+}
+
+func (s *simulation) newMessage(r route, key string) *message {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	m := &message{index: len(s.messages), route: r, key: key, user: "anyone", steps: 1}
+	m.id = string(r) + "-" + strconv.Itoa(m.index)
+	if r == jobRoute {
+		m.key = m.id
+	}
+	s.messages = append(s.messages, m)
+	return m
+}
+
+func (s *simulation) scheduleSenders(random *rand.Rand, m *message, at time.Duration) (busy []moment) {
+	length := time.Duration(m.steps) * m.stepTime
+	starts := []time.Duration{at}
+	if hasDuplicate := random.IntN(2) == 0; hasDuplicate && (m.route == joinRoute || m.route.recorded()) {
+		starts = append(starts, at+between(random, 0, length))
+	}
+	for _, start := range starts {
+		c := sender{message: m, pod: random.IntN(podCount), attempts: 3}
+		switch early, dice := between(random, latency, length+8*latency), random.IntN(8); {
+		case dice == 0:
+			c.timeout = early
+		case dice == 1, dice < 5 && m.route == chatRoute:
+			c.leaveAfter = early
+		}
+		s.after(start, func() { s.send(c) })
+		busy = append(busy, moment{start, c.pod}, moment{at + length, c.pod})
+	}
+	if m.route == chatRoute && random.IntN(5) == 0 {
+		pod := random.IntN(podCount)
+		s.after(at+between(random, -length/2, length), func() { s.sendStop(m, pod) })
+	}
+	return busy
+}
+
+// scheduleLongHolders keeps a lease on each pod for half of the time, so that many faults meet a renewal.
+func (s *simulation) scheduleLongHolders(random *rand.Rand) (busy []moment) {
+	for pod := range podCount {
+		for at := between(random, 0, ttl); at < duration; at += 4 * ttl {
+			m := s.newMessage(lockRoute, fmt.Sprint("long", len(s.messages)))
+			m.stepTime = 2 * ttl
+			s.after(at, func() { s.send(sender{message: m, pod: pod, attempts: 1}) })
+			busy = append(busy, moment{at, pod}, moment{at + ttl/4, pod})
+		}
+	}
+	return busy
+}
+
+// scheduleLatePayments adds handlers that finish after their lease or their time limit has ended.
+func (s *simulation) scheduleLatePayments(random *rand.Rand) {
+	for i, r := range []route{paymentRoute, paymentRoute, paymentRoute, jobRoute} {
+		m := s.newMessage(r, fmt.Sprint("late", i))
+		m.uncancellable, m.losesLease, m.stepTime = true, i > 0, between(random, ttl, 2*ttl)
+		if !m.losesLease {
+			m.stepTime += maxHold - ttl
+		}
+		at, pod := between(random, 0, duration), random.IntN(podCount)
+		if i == 1 { // after the other faults, which could prevent this kind of fault
+			at = duration + 3*ttl
+		}
+		s.after(at, func() { s.send(sender{message: m, pod: pod, attempts: 10}) })
+		s.after(at+ttl, func() { s.send(sender{message: m, pod: (pod + 1) % podCount, attempts: 3}) })
+	}
+}

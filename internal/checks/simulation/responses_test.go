@@ -1,0 +1,111 @@
+package simulation_test
+
+import (
+	"errors"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+var temporaryReasons = []string{"session_busy", "in_progress", "lost", "unavailable", "max_hold", "failed", "rate_limit_exceeded", "no_capacity"}
+
+// checkResponse checks that resp has the events of one run of m, in order, and all of them if it
+// looks complete. The caller holds the mutex.
+func (s *simulation) checkResponse(m *message, resp response) {
+	for step, event := range resp.events {
+		if want := m.event(resp.runID(), step); event != want {
+			s.violation("%s has received the event %q instead of %q", m.id, event, want)
+			return
+		}
+	}
+	switch {
+	case resp.looksComplete() && len(resp.events) != m.steps:
+		s.violation("%s has received a response that looks complete, with %d of %d events", m.id, len(resp.events), m.steps)
+	case resp.looksComplete():
+		m.served = true
+	case !resp.cleanEnd, resp.status == http.StatusGatewayTimeout:
+	case !slices.Contains(finalReasons, resp.reason) && !slices.Contains(temporaryReasons, resp.reason):
+		s.violation("%s has received the unexpected denial %d %q", m.id, resp.status, resp.reason)
+	}
+}
+
+// checkRecords retries the messages whose handlers have finished, and expects their results. It also
+// retries the messages whose handlers have never run, because a claim must not block them.
+func (s *simulation) checkRecords() {
+	for i, m := range s.messages {
+		if !m.route.recorded() {
+			continue
+		}
+		var finished []*run
+		var mustRun bool
+		s.locked(func() {
+			runs := s.runsWhere(func(r *run) bool { return r.message == m })
+			mustRun = len(runs) == 0 && !m.losesLease && s.doubtfulVisits(func(v *visit) bool { return v.messageID == m.id }) == 0
+			finished = slices.DeleteFunc(runs, func(r *run) bool { return !mustBeRecorded(r) })
+		})
+		if len(finished) == 0 && !mustRun {
+			continue
+		}
+		resp := s.send(sender{message: m, pod: i % podCount, attempts: 1})
+		s.locked(func() {
+			switch {
+			case mustRun && slices.Contains([]string{"in_progress", "outcome_unknown", "cut_short"}, resp.reason):
+				s.violation("%s has never run, but its retry has received %+v", m.id, resp)
+			case !mustRun && (!resp.looksComplete() || resp.runID() != finished[0].id):
+				s.violation("%v has finished, but its retry has received %+v", finished[0], resp)
+			}
+		})
+	}
+}
+
+// mustBeRecorded reports whether the guard could tell that the response of r was whole, and had the
+// time to store it.
+func mustBeRecorded(r *run) bool {
+	switch {
+	case !r.finished || !r.visit.pod.outlived(r.ended):
+		return false
+	case r.message.route == chatRoute: // the stream has begun before any cancellation
+		return r.cancelled.After(r.ended)
+	case r.message.route == paymentRoute: // at the same instant, the response can have begun first
+		return !r.cancelled.Equal(r.ended)
+	}
+	return true
+}
+
+// checkRuns checks the effects of retries and Stops.
+func (s *simulation) checkRuns() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	latest := make(map[*message]*run)
+	for _, r := range s.runs {
+		m := r.message
+		earlier := latest[m]
+		latest[m] = r
+		// The function of once.Do runs again after it has returned an error.
+		failedJob := earlier != nil && m.route == jobRoute && earlier.cause != nil && !earlier.finished && !earlier.ended.After(r.started)
+		if earlier != nil && m.route.recorded() && !failedJob {
+			s.violation("%v has run after %v", r, earlier)
+		}
+		if m.route == chatRoute && s.hasStreams() {
+			s.checkStop(r)
+		}
+	}
+}
+
+// checkStop checks that a named Stop interrupts its own message, and no other.
+func (s *simulation) checkStop(r *run) {
+	const deliveryTime = 500 * time.Millisecond
+	m, p := r.message, r.visit.pod
+	if errors.Is(r.cause, lock.ErrInterrupted) && m.stopSent.IsZero() {
+		s.violation("%v was interrupted without a Stop", r)
+	}
+	stopHasExpired := r.visit.arrived.Sub(m.stopSent) > time.Minute
+	if m.stopped.IsZero() || stopHasExpired || !p.alive() || p.disturbed(r.visit.arrived.Add(-ttl), r.ended) {
+		return
+	}
+	if r.started.After(m.stopped.Add(10*latency)) || (r.cause == nil && r.ended.Sub(m.stopped) > deliveryTime) {
+		s.violation("%v has continued after its Stop", r)
+	}
+}

@@ -1,0 +1,105 @@
+package simulation_test
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"runtime/debug"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9/logging"
+
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
+)
+
+const (
+	podCount = 3
+	ttl      = 4 * time.Second
+	duration = 180 * time.Second // of the load and the faults
+
+	// recoveryTime covers a lease of a dead pod, a reservation, which lasts for ten seconds, and
+	// the pause between two attempts to store a result.
+	recoveryTime = 15 * time.Second
+)
+
+var seedFlag = flag.Uint64("seed", 1, "seed of the requests and the faults")
+
+func TestMain(m *testing.M) {
+	logging.Disable()       // go-redis logs each failed dial
+	debug.SetGCPercent(400) // miniredis allocates a Lua state for each script
+	os.Exit(m.Run())
+}
+
+func TestGuaranteesHoldUnderFaults(t *testing.T) {
+	simulateBackends(t, *seedFlag)
+}
+
+// A backend is a kind of Locker on an arrangement of servers.
+type backend struct {
+	locker   string // the name of the package
+	topology bubble.Topology
+}
+
+// hasStreams reports whether the back end has resume, named Stops and slots.
+func (b backend) hasStreams() bool { return b.topology != bubble.Quorum }
+
+func simulateBackends(t *testing.T, seed uint64) {
+	for _, locker := range []string{"redislock", "redsynclock"} {
+		for _, topology := range bubble.Topologies {
+			t.Run(fmt.Sprintf("%s/%s/seed=%d", locker, topology, seed), func(t *testing.T) {
+				bubble.Test(t, func(t *testing.T) { simulate(t, backend{locker, topology}, seed) })
+			})
+		}
+	}
+}
+
+// A simulation is one seed on one back end.
+type simulation struct {
+	backend
+	t     *testing.T
+	store *bubble.Store
+	tasks sync.WaitGroup // clients, faults and the shutdown of dead pods
+
+	mu   sync.Mutex // guards the history and the mutable fields of the pods
+	pods [podCount]*pod
+	history
+}
+
+func simulate(t *testing.T, b backend, seed uint64) {
+	s := &simulation{backend: b, t: t, store: bubble.NewStore(t, b.topology), history: newHistory()}
+	defer s.report(seed)
+	for i := range s.pods {
+		s.pods[i] = s.startPod(i)
+	}
+	// Each back end gets different requests and faults from one seed.
+	random := rand.New(rand.NewPCG(seed, uint64(len(b.locker))<<16|uint64(b.topology[0])<<8|uint64(b.topology[1])))
+	s.scheduleFaults(random, s.scheduleLoad(random))
+	s.tasks.Wait()
+	s.checkProgress()
+
+	time.Sleep(recoveryTime)
+	s.checkRecovery()
+	s.checkRecords()
+	time.Sleep(time.Second) // a client gets the final event before the charge is stored
+	s.checkBudgets()
+	for _, p := range s.pods {
+		p.stop()
+	}
+	s.checkRuns()
+}
+
+// after runs task on a new goroutine after a delay.
+func (s *simulation) after(delay time.Duration, task func()) {
+	s.tasks.Go(func() {
+		time.Sleep(delay)
+		task()
+	})
+}
+
+// between returns a random multiple of the latency, so that events can coincide.
+func between(random *rand.Rand, low, high time.Duration) time.Duration {
+	return (low + time.Duration(random.Int64N(int64(high-low)))).Truncate(latency)
+}
