@@ -35,7 +35,6 @@ var (
 )
 
 // faultRounds is the number of times that each of injectedFaults occurs in a simulation.
-// The six back ends then get more than 500 faults from one seed.
 const faultRounds = 10
 
 // A disturbance is a fault of one pod's link to some of the Redis servers.

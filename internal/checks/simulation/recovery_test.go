@@ -52,6 +52,7 @@ func (s *simulation) checkSlotsAreFree() {
 // checkProgress fails a simulation that passes the other checks only because little has happened.
 func (s *simulation) checkProgress() {
 	const minPercent, minPercentPerRoute = 40, 10
+	const minFaults = 90 // more than 500 on the six back ends
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	sent, served := make(map[route]int), make(map[route]int)
@@ -72,9 +73,14 @@ func (s *simulation) checkProgress() {
 			s.violation("only %d of %d messages to /%s were served", served[r], n, r)
 		}
 	}
+	faults := 0
 	for _, kind := range allFaults {
+		faults += s.faults[kind]
 		if s.faults[kind] == 0 {
 			s.violation("the fault %q has never occurred", kind)
 		}
+	}
+	if faults < minFaults {
+		s.violation("only %d faults have occurred", faults)
 	}
 }
