@@ -190,8 +190,9 @@ func TestUnknownOutcomeRunsAgainOnlyIfRepeatable(t *testing.T) {
 	strict, repeatable := newRunner(t, locks), newRunner(t, locks, once.WithRepeatable())
 	for name, end := range ends {
 		end(strict, name, func() {
-			_, err := do(t, strict, name)
+			_, replayed, err := once.Do(t.Context(), strict, name, returning("new"))
 			require.ErrorIs(t, err, once.ErrOutcomeUnknown, name)
+			require.False(t, replayed, name)
 		})
 		end(repeatable, name+" again", func() { requireResult(t, repeatable, name+" again", "new") })
 		requireResult(t, repeatable, name+" again", "new")

@@ -30,7 +30,9 @@ func TestFailingWriteIsGivenUpAndBlocksNoOther(t *testing.T) {
 		failing, other := add(&q, maxBatchBytes, time.Hour), add(&q, 1, time.Minute)
 		require.NoError(t, <-other)
 		require.WithinDuration(t, start.Add(time.Minute), time.Now(), 2*maxPause)
-		require.ErrorIs(t, <-failing, errDown)
+		err := <-failing
+		require.ErrorIs(t, err, errDown)
+		require.ErrorIs(t, err, errStore, "the error must name the remedy")
 		require.WithinDuration(t, start.Add(retryTime), time.Now(), maxPause)
 	})
 }
