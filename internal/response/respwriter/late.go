@@ -11,9 +11,9 @@ import (
 // LateError reports whether a response that starts now is the error of a handler that the guard
 // has stopped. ctx is the handler's context. Without a Content-Length, the guard would have to
 // abort that response. So the response is discarded, and the client gets the guard's denial.
-// The same applies to a server error after a [Rejection].
+// The same applies to a server error after a [Rejection], unless ctx has ended.
 func LateError(ctx context.Context, status int, header http.Header) bool {
-	if status >= http.StatusInternalServerError && RejectionFrom(ctx).Err() != nil {
+	if status >= http.StatusInternalServerError && ctx.Err() == nil && RejectionFrom(ctx).Err() != nil {
 		return true
 	}
 	if status < http.StatusBadRequest || header.Get("Content-Length") != "" {
