@@ -67,13 +67,17 @@ func TestCalendarsHaveNoGaps(t *testing.T) {
 		for _, c := range []Calendar{PerDay(z), PerMonth(z)} {
 			for now := time.Date(2010, 12, 30, 0, 0, 0, 0, time.UTC); now.Year() < 2013; now = now.Add(187 * time.Minute) {
 				b := c.beginnings(now)
-				require.False(t, now.Before(b[1]) || !now.Before(b[2]), "%v: %v is not in %v", c, now, b)
-				require.Equal(t, b[1], c.beginnings(b[0])[2], "%v, %v", c, now)
-				require.Equal(t, b[2], c.beginnings(b[2])[1], "%v, %v", c, now)
-				require.Equal(t, b[3], c.beginnings(b[2])[2], "%v, %v", c, now)
+				previous, next := c.beginnings(b[0]), c.beginnings(b[2])
 				y, m, d := now.In(z).Date()
 				by, bm, bd := b[1].In(z).Date()
-				require.True(t, y == by && m == bm && (d == bd || c.period == month && bd == 1), "%v: %v begins %v", c, now.In(z), b[1].In(z))
+				switch { // Assertions would take most of the test's time.
+				case now.Before(b[1]), !now.Before(b[2]):
+					t.Fatalf("%v: %v is not in %v", c, now, b)
+				case !previous[2].Equal(b[1]), !next[1].Equal(b[2]), !next[2].Equal(b[3]):
+					t.Fatalf("%v: %v does not connect %v and %v", c, b, previous, next)
+				case y != by, m != bm, d != bd && (c.period != month || bd != 1):
+					t.Fatalf("%v: the window of %v begins at %v", c, now.In(z), b[1].In(z))
+				}
 			}
 		}
 	}

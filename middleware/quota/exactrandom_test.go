@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit"
 )
 
 // counts are the numbers of one usage report. input includes cached, and output excludes thoughts.
@@ -141,9 +143,13 @@ func (f usageFormat) events(bill counts, early, last usageFault) (all []string) 
 }
 
 func TestChargeEqualsTheBillOrIsAnEstimate(t *testing.T) {
+	seeds := uint64(25)
+	if testkit.Full {
+		seeds = 100
+	}
 	for _, f := range usageFormats {
 		t.Run(f.name, func(t *testing.T) {
-			for seed := range uint64(100) {
+			for seed := range seeds {
 				random := rand.New(rand.NewPCG(seed, 0))
 				bill := counts{cached: 10 * random.IntN(2) * random.IntN(500), output: 1 + random.IntN(4)}
 				bill.input = bill.cached + 1 + random.IntN(5000)

@@ -297,17 +297,18 @@ func TestWaitingRequestIsNotRejectedForTheHoldersReservation(t *testing.T) {
 }
 
 func TestNewerRequestInterruptsTheHolderOfTheLastSlot(t *testing.T) {
-	begun := make(chan struct{}, 2)
+	begun := make(chan struct{})
 	p := setup{limits: []quota.Limit{quota.Concurrent(1)}, guard: []middleware.Option{middleware.WithInterrupt(patience)}}
 	p.handler = func(_ http.ResponseWriter, r *http.Request) {
-		if begun <- struct{}{}; len(begun) == 1 {
+		if string(mustRead(t, r)) == "1" {
+			close(begun)
 			<-r.Context().Done()
 		}
 	}
 	s := serve(t, p)
 	older := make(chan answer, 1)
 	go func() { older <- s.send(body("1")) }()
-	require.Eventually(t, func() bool { return len(begun) == 1 }, patience, time.Millisecond)
+	<-begun
 	require.Equal(t, http.StatusOK, s.get(body("2")).StatusCode)
 	require.Equal(t, http.StatusConflict, (<-older).StatusCode)
 }

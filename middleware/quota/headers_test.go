@@ -52,8 +52,7 @@ func TestRateLimitHeaders(t *testing.T) {
 }
 
 func TestRequestAfterRetryAfterIsServed(t *testing.T) {
-	t.Parallel()
-	eachStore(t, func(t *testing.T, p setup) {
+	eachStoreInABubble(t, func(t *testing.T, p setup) {
 		p.limits = []quota.Limit{quota.Tokens(100, 2*time.Second)}
 		p.handler = said("60")
 		s := serve(t, p)
@@ -63,8 +62,9 @@ func TestRequestAfterRetryAfterIsServed(t *testing.T) {
 			requireDenied(t, a, middleware.RateLimited)
 			after, err := time.ParseDuration(a.Header.Get("Retry-After-Ms") + "ms")
 			require.NoError(t, err)
-			require.LessOrEqual(t, after, 4*time.Second)
-			time.Sleep(after)
+			time.Sleep(after - time.Millisecond)
+			requireDenied(t, s.get(chat("58")), middleware.RateLimited)
+			time.Sleep(time.Millisecond)
 		}
 	})
 }

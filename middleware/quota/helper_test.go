@@ -1,6 +1,7 @@
 package quota_test
 
 import (
+	"context"
 	"io"
 	"net/http"
 	"net/http/httptest"
@@ -14,6 +15,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -38,17 +40,19 @@ type setup struct {
 	limits  []quota.Limit
 	opts    []quota.Option
 	guard   []middleware.Option
+	bubbled bool                            // the site runs in a bubble, on in-memory connections
 	outside func(http.Handler) http.Handler // a middleware around the guard; nil: none
 	handler http.HandlerFunc
 }
 
 // A site is a server whose guard has a Budget. Its key is the path.
 type site struct {
-	*httptest.Server
-	t     *testing.T
-	locks lock.Locker
-	runs  atomic.Int32 // number of handler runs
-	seen  guardtest.Events
+	*httptest.Server              // nil in a bubble
+	bubbled          *http.Client // the client in a bubble
+	t                *testing.T
+	locks            lock.Locker
+	runs             atomic.Int32 // number of handler runs
+	seen             guardtest.Events
 }
 
 func serve(t *testing.T, p setup) *site {
@@ -68,7 +72,11 @@ func serve(t *testing.T, p setup) *site {
 	if p.outside != nil {
 		h = p.outside(h)
 	}
-	s.Server = sitetest.Serve(t, h, false)
+	if p.bubbled {
+		s.bubbled, _ = bubble.Serve(t, &http.Server{Handler: h})
+	} else {
+		s.Server = sitetest.Serve(t, h, false)
+	}
 	return s
 }
 
@@ -92,6 +100,26 @@ func eachStore(t *testing.T, test func(t *testing.T, p setup)) {
 	t.Run("memory", func(t *testing.T) { test(t, setup{}) })
 }
 
+// openLinked opens a Locker in a bubble, and closes it when the test ends.
+func openLinked(t *testing.T, link *bubble.Link) *redislock.Locker {
+	locks, err := redislock.New(link.Client(), redislock.WithObserver(func(context.Context, lock.Event) {}))
+	require.NoError(t, err)
+	t.Cleanup(func() { assert.NoError(t, locks.Close()) })
+	return locks
+}
+
+// eachStoreInABubble is like eachStore, but on a fake clock.
+func eachStoreInABubble(t *testing.T, test func(t *testing.T, p setup)) {
+	t.Run("Redis", func(t *testing.T) {
+		bubble.Test(t, func(t *testing.T) {
+			test(t, setup{locks: openLinked(t, bubble.NewStore(t, bubble.Single).NewLink()), bubbled: true})
+		})
+	})
+	t.Run("memory", func(t *testing.T) {
+		bubble.Test(t, func(t *testing.T) { test(t, setup{bubbled: true}) })
+	})
+}
+
 type (
 	answer struct{ sitetest.Answer }
 	change = sitetest.Change
@@ -102,6 +130,9 @@ var set, path, body = sitetest.Set, sitetest.Path, sitetest.Body
 
 // send posts a request of the user u.
 func (s *site) send(changes ...change) answer {
+	if s.bubbled != nil {
+		return answer{sitetest.Post(s.bubbled, "http://site.test/", changes...)}
+	}
 	return answer{sitetest.Post(s.Client(), s.URL+"/", changes...)}
 }
 
@@ -143,7 +174,7 @@ func said(tokens string) http.HandlerFunc {
 	}
 }
 
-func openRedsync(t *testing.T, client *redis.Client) lock.Locker {
+func openRedsync(t *testing.T, client redis.UniversalClient) lock.Locker {
 	locks, err := redsynclock.New(client)
 	require.NoError(t, err)
 	t.Cleanup(func() { assert.NoError(t, locks.Close()) })

@@ -15,11 +15,12 @@ import (
 var _ reservations.Store = (*memory)(nil)
 
 func TestMemory(t *testing.T) {
-	t.Parallel()
-	reservationstest.Run(t, func(*testing.T) reservationstest.Opened {
+	open := func(*testing.T) reservationstest.Opened {
 		m := newMemory()
 		return reservationstest.Opened{Store: m, Peer: m}
-	})
+	}
+	reservationstest.Run(t, open)
+	reservationstest.RunTimed(t, synctest.Test, open)
 }
 
 // A subject is evicted only after its windows and reservations have expired. Eviction keeps pace

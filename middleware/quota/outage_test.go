@@ -4,14 +4,14 @@ import (
 	"context"
 	"net/http"
 	"testing"
+	"testing/synctest"
 	"time"
 
-	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -23,241 +23,225 @@ import (
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
-// An outage is a kind of Redis failure.
-type outage struct {
-	name       string
-	begin, end func(server *redistest.Server, proxy *redistest.Proxy)
-	losesData  bool
-}
-
-var outages = []outage{
-	{"black hole", func(_ *redistest.Server, proxy *redistest.Proxy) { proxy.BlackHole(true) }, func(_ *redistest.Server, proxy *redistest.Proxy) { proxy.BlackHole(false) }, false},
-	{"restarted with its data", func(s *redistest.Server, _ *redistest.Proxy) { s.Kill() }, func(s *redistest.Server, _ *redistest.Proxy) { s.Restart() }, false},
-	{"restarted empty", func(s *redistest.Server, _ *redistest.Proxy) { s.Kill() }, func(s *redistest.Server, _ *redistest.Proxy) { s.Restart() }, true},
-}
-
 // plans maps each user to its limits. The budget plan has a calendar limit, and the rate plan has
 // a sliding window.
 var plans = map[string][]quota.Limit{
 	"budget": {quota.Tokens(1000, quota.PerMonth(nil)), quota.Concurrent(5)},
-	"rate":   {quota.Requests(5, 366*24*time.Hour)},
+	"rate":   {quota.Requests(5, time.Hour)},
 }
 
-// An openStream is a handler that runs until stop is called. It then sends the result of Settle to
-// settled.
+// An openStream is a handler that runs until settle is called.
 type openStream struct {
-	begun   chan struct{}
-	end     <-chan struct{}
-	stop    context.CancelFunc
+	end     chan struct{}
 	settled chan error
 }
 
-func newOpenStream(t *testing.T) *openStream {
-	s := &openStream{begun: make(chan struct{}), settled: make(chan error, 1)}
-	ctx, stop := context.WithCancel(t.Context()) // so that a test that fails does not hang
-	s.end, s.stop = ctx.Done(), stop
+// settle makes the handler settle seven tokens, and returns the result.
+func (s openStream) settle() error {
+	close(s.end)
+	return <-s.settled
+}
+
+// A linkedPod is a site in a bubble, with its own Locker.
+type linkedPod struct {
+	*site
+	link    *bubble.Link
+	budget  *quota.Budget
+	streams map[string]openStream // by path
+}
+
+// newLinkedPod starts a pod on which a request reserves ten tokens and settles one.
+func newLinkedPod(t *testing.T, store *bubble.Store) linkedPod {
+	p := linkedPod{link: store.NewLink(), streams: make(map[string]openStream)}
+	locks := openLinked(t, p.link)
+	limits := func(r *http.Request) []quota.Limit { return plans[r.Header.Get("X-User")] }
+	estimate := quota.WithEstimate(func(*http.Request, []byte) quota.Estimate { return quota.Estimate{Prompt: 10} })
+	p.budget = quota.New(locks, keyfuncs.Header("X-User"), limits, estimate)
+	p.site = serve(t, setup{
+		bubbled: true, locks: locks, budget: p.budget,
+		guard: []middleware.Option{middleware.WithFallback(memlock.New())},
+		handler: func(_ http.ResponseWriter, r *http.Request) {
+			reserved, _ := quota.From(r.Context())
+			if s, ok := p.streams[r.URL.Path]; ok {
+				<-s.end
+				s.settled <- reserved.Settle(r.Context(), 7)
+			} else {
+				_ = reserved.Settle(r.Context(), 1) // The test checks the counters instead.
+			}
+		},
+	})
+	return p
+}
+
+// stream starts a request of the budget plan, and returns when its handler runs.
+func (p linkedPod) stream(key string) openStream {
+	synctest.Wait()
+	s := openStream{make(chan struct{}), make(chan error)}
+	p.streams[key] = s
+	go p.send(user("budget"), path(key))
+	synctest.Wait()
 	return s
 }
 
-func (s *openStream) serve(w http.ResponseWriter, r *http.Request) {
-	close(s.begun)
-	<-s.end
-	reserved, _ := quota.From(r.Context())
-	s.settled <- reserved.Settle(r.Context(), 7)
+// spent returns the usage of the plan's first limit.
+func (p linkedPod) spent(plan string) int {
+	return used(p.t, p.budget, quota.Account{Subject: plan}, plans[plan][0])
 }
 
-// proxiedPods opens n sites, each with its own Locker, that reach Redis through a proxy. A request
-// reserves ten tokens and settles one, unless X-Stream names one of the streams.
-func proxiedPods(t *testing.T, proxy *redistest.Proxy, n int, streams map[string]*openStream) (pods []inProcess) {
-	for range n {
-		client := redis.NewClient(&redis.Options{Addr: proxy.Addr()})
-		locks, err := redislock.New(client)
-		require.NoError(t, err)
-		t.Cleanup(func() { assert.NoError(t, locks.Close()); assert.NoError(t, client.Close()) })
-		pods = append(pods, openPod(t, locks, streams))
-	}
-	return pods
-}
-
-// inProcess is a pod that runs in the test's process.
-type inProcess struct {
-	*site
-	budget *quota.Budget
-}
-
-func openPod(t *testing.T, locks *redislock.Locker, streams map[string]*openStream) inProcess {
-	limits := func(r *http.Request) []quota.Limit { return plans[r.Header.Get("X-User")] }
-	estimate := quota.WithEstimate(func(*http.Request, []byte) quota.Estimate { return quota.Estimate{Prompt: 10} })
-	budget := quota.New(locks, keyfuncs.Header("X-User"), limits, estimate)
-	return inProcess{serve(t, setup{
-		locks:  locks,
-		budget: budget,
-		guard:  []middleware.Option{middleware.WithFallback(memlock.New())},
-		handler: func(w http.ResponseWriter, r *http.Request) {
-			if s := streams[r.Header.Get("X-Stream")]; s != nil {
-				s.serve(w, r)
-				return
-			}
-			reserved, _ := quota.From(r.Context())
-			_ = reserved.Settle(r.Context(), 1) // The test checks the counters instead.
-		},
-	}), budget}
+func disconnect(link *bubble.Link) {
+	link.Refuse()
+	link.Cut()
 }
 
 // Redis fails and recovers while streams are open. Requests with a calendar limit are rejected,
-// the first within about a second and later ones immediately. Each process enforces rate limits
+// the first within a second and later ones immediately. Each process enforces rate limits
 // locally. After the outage, the counters in Redis apply again, including settlements made during
 // the outage.
 func TestOutageRejectsBudgetsAndLimitsRatesLocally(t *testing.T) {
-	for _, o := range outages {
-		t.Run(o.name, func(t *testing.T) {
-			t.Parallel()
-			var config []string
-			if !o.losesData {
-				config = append(config, "appendonly yes")
-			}
-			server := redistest.Start(t, config...)
-			proxy := redistest.NewProxy(t, server.Addr())
-			during, after := newOpenStream(t), newOpenStream(t)
-			pods := proxiedPods(t, proxy, 2, map[string]*openStream{"during": during, "after": after})
-			for _, p := range pods {
-				for plan := range plans {
-					require.Equal(t, http.StatusOK, p.get(user(plan)).StatusCode)
+	for name, tt := range map[string]struct {
+		begin     func(*bubble.Link)
+		losesData bool
+	}{
+		"silent":           {(*bubble.Link).Silence, false},
+		"down":             {disconnect, false},
+		"down, loses data": {disconnect, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				store := bubble.NewStore(t, bubble.Single)
+				pods := []linkedPod{newLinkedPod(t, store), newLinkedPod(t, store)}
+				for _, p := range pods {
+					for plan := range plans {
+						assert.Equal(t, http.StatusOK, p.get(user(plan)).StatusCode)
+					}
 				}
-			}
-			responses := make(chan answer, 2)
-			for name, s := range map[string]*openStream{"during": during, "after": after} {
-				go func() { responses <- pods[0].send(user("budget"), path("/"+name), set("X-Stream", name)) }()
-				select {
-				case <-s.begun:
-				case <-time.After(patience):
-					require.Fail(t, "the stream did not start")
-				}
-			}
-			require.EqualValues(t, 2+2*10, spentBy(t, server, "budget"))
+				during, after := pods[0].stream("/during"), pods[0].stream("/after")
+				assert.Equal(t, 2+2*10, pods[0].spent("budget"))
 
-			o.begin(server, proxy)
-			went := time.Now()
-			watch := testkit.StartStopwatch()
-			requireUnavailable(t, pods[0].get(user("budget")))
-			require.Less(t, watch.Stop(), 1200*time.Millisecond)
-			watch = testkit.StartStopwatch()
-			_, err := pods[1].budget.Reserve(t.Context(), "budget", plans["budget"], 1)
-			require.ErrorIs(t, err, lock.ErrUnavailable)
-			require.Less(t, watch.Stop(), 1200*time.Millisecond)
-			for _, p := range pods {
-				watch := testkit.StartStopwatch()
-				a := p.get(user("budget"))
-				requireUnavailable(t, a)
-				require.Contains(t, a.Text, "the quota service is unavailable")
-				require.Empty(t, guardtest.Of[lock.FallbackBegan](&p.seen), "no request may use the fallback")
-				require.Less(t, watch.Stop(), 250*time.Millisecond)
-			}
-			for _, p := range pods {
-				for range 5 {
-					require.Equal(t, http.StatusOK, p.get(user("rate")).StatusCode)
+				for _, p := range pods {
+					tt.begin(p.link)
 				}
-				requireDenied(t, p.get(user("rate")), middleware.RateLimited)
-				require.Len(t, guardtest.Of[lock.FallbackBegan](&p.seen), 1)
-			}
-			during.stop()
-			require.ErrorIs(t, <-during.settled, lock.ErrUnavailable)
-			require.NoError(t, (<-responses).Err)
-			<-time.After(time.Until(went.Add(quota.TTL / 2))) // renewals fail, too
-			o.end(server, proxy)
-
-			served := int64(0)
-			require.Eventually(t, func() bool {
-				status := pods[served].get(user("budget")).StatusCode
-				if status == http.StatusOK {
-					served++
+				for _, p := range pods {
+					for _, limit := range []time.Duration{time.Second, 0} {
+						start := time.Now()
+						a := p.get(user("budget"))
+						assert.LessOrEqual(t, time.Since(start), limit)
+						assert.Equal(t, http.StatusServiceUnavailable, a.StatusCode)
+						assert.Contains(t, a.Text, "the quota service is unavailable")
+						assert.NotEmpty(t, a.Header.Get("Retry-After"))
+					}
+					_, err := p.budget.Reserve(t.Context(), "budget", plans["budget"], 1)
+					assert.ErrorIs(t, err, lock.ErrUnavailable)
+					assert.Empty(t, guardtest.Of[lock.FallbackBegan](&p.seen), "no request may use the fallback")
+					for range 5 {
+						assert.Equal(t, http.StatusOK, p.get(user("rate")).StatusCode)
+					}
+					assert.Contains(t, p.get(user("rate")).Text, middleware.RateLimited)
+					assert.Len(t, guardtest.Of[lock.FallbackBegan](&p.seen), 1)
 				}
-				return served == 2
-			}, patience, 10*time.Millisecond)
-			before := int64(2 + 7 + 10) // 10 is the other stream's reservation.
-			if o.losesData {
-				before = 0
-			}
-			require.Eventually(t, func() bool { return spentBy(t, server, "budget") == before+2 }, patience, 10*time.Millisecond)
-			after.stop()
-			if err := <-after.settled; o.losesData {
-				require.ErrorIs(t, err, quota.ErrEnded)
-			} else {
-				require.NoError(t, err)
-				before = 2 + 7 + 7
-			}
-			require.NoError(t, (<-responses).Err)
-			require.EqualValues(t, before+2, spentBy(t, server, "budget"))
-			require.Zero(t, heldBy(t, server, "budget"))
+				assert.ErrorIs(t, during.settle(), lock.ErrUnavailable)
+				time.Sleep(quota.TTL / 2) // Renewals fail, too.
+				tokens, requests := 2+7+10, 2
+				if tt.losesData {
+					store.Servers[0].FlushAll()
+					tokens, requests = 0, 0
+				}
+				for _, p := range pods {
+					p.link.Resume()
+				}
+				time.Sleep(2 * time.Second)
 
-			rates := int64(2)
-			if o.losesData {
-				rates = 0
-			}
-			require.Equal(t, http.StatusOK, pods[0].get(user("rate")).StatusCode)
-			require.Equal(t, rates+1, spentBy(t, server, "rate"))
+				for _, p := range pods {
+					assert.Equal(t, http.StatusOK, p.get(user("budget")).StatusCode)
+				}
+				assert.Equal(t, tokens+2, pods[1].spent("budget"))
+				if err := after.settle(); tt.losesData {
+					assert.ErrorIs(t, err, quota.ErrLapsed)
+				} else {
+					assert.NoError(t, err)
+					tokens += 7 - 10
+				}
+				assert.Equal(t, tokens+2, pods[1].spent("budget"))
+				assert.Zero(t, used(t, pods[1].budget, quota.Account{Subject: "budget"}, quota.Concurrent(5)))
+				assert.Equal(t, http.StatusOK, pods[0].get(user("rate")).StatusCode)
+				assert.Equal(t, requests+1, pods[1].spent("rate"))
+			})
 		})
 	}
 }
 
-// spentBy returns the Redis counter of the plan's first limit.
-func spentBy(t *testing.T, server *redistest.Server, plan string) int64 {
-	t.Helper()
-	limit := map[string]string{"budget": "tokens-per-month/UTC", "rate": "requests-per-31622400s"}[plan]
-	s, err := readLimit(t.Context(), server.Client(), plan, limit)
-	require.NoError(t, err)
-	return s.spent
-}
+// Redis cannot distinguish a dead pod from one that is paused or unreachable.
+func TestUnreachablePodLosesItsSlotsAndIsChargedItsEstimatesUntilItSettles(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		link, account := store.NewLink(), quota.Account{Subject: "u"}
+		unreachable, other := newBudget(openLinked(t, link)), newBudget(openLinked(t, store.NewLink()))
+		slots, tokens := quota.Concurrent(2), quota.Tokens(1000, month)
+		reserveTwice := func(b *quota.Budget, n int64) (both [2]*quota.Reservation) {
+			for i := range both {
+				r, err := b.Reserve(t.Context(), "u", []quota.Limit{slots, tokens}, n)
+				require.NoError(t, err)
+				t.Cleanup(func() { _ = r.Cancel(context.Background()) })
+				both[i] = r
+			}
+			return both
+		}
+		late := reserveTwice(unreachable, 100)
+		disconnect(link)
+		time.Sleep(quota.TTL - time.Millisecond)
+		require.Equal(t, 2, used(t, other, account, slots))
+		time.Sleep(time.Millisecond)
+		reserveTwice(other, 10)
+		require.Equal(t, 2*100+2*10, used(t, other, account, tokens))
 
-func requireUnavailable(t *testing.T, a answer) {
-	t.Helper()
-	require.Equal(t, http.StatusServiceUnavailable, a.StatusCode, a.Text)
-	require.Contains(t, a.Text, `"reason":"`+string(middleware.Unavailable)+`"`)
-	require.NotEmpty(t, a.Header.Get("Retry-After"))
+		link.Resume()
+		time.Sleep(2 * time.Second)
+		for _, r := range late {
+			require.NoError(t, r.Settle(t.Context(), 5))
+		}
+		require.Equal(t, 2*5+2*10, used(t, other, account, tokens))
+		require.Equal(t, 2, used(t, other, account, slots), "the slots of the other pod")
+	})
 }
 
 // If Reserve fails after Redis has made the reservation, the caller does no work. The reservation
 // must not be charged or keep a slot.
 func TestLostReservationsCostNothing(t *testing.T) {
-	for name, lose := range map[string]func(t *testing.T, proxy *redistest.Proxy, reserve func(context.Context) error){
-		"reply is lost": func(t *testing.T, proxy *redistest.Proxy, reserve func(context.Context) error) {
-			proxy.DropReplies(true)
-			require.ErrorIs(t, reserve(t.Context()), lock.ErrUnavailable)
-			proxy.DropReplies(false)
-		},
-		"caller times out": func(t *testing.T, proxy *redistest.Proxy, reserve func(context.Context) error) {
-			proxy.Hold(true)
-			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
-			defer cancel()
-			require.Error(t, reserve(ctx))
-			proxy.Hold(false)
-		},
-	} {
+	for name, fault := range map[string]func(*bubble.Link){"late reply": (*bubble.Link).HoldReplies, "late command": (*bubble.Link).Silence} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			server := redistest.Start(t)
-			proxy := redistest.NewProxy(t, server.Addr())
-			client := redis.NewClient(&redis.Options{Addr: proxy.Addr()})
-			locks, err := redislock.New(client)
-			require.NoError(t, err)
-			t.Cleanup(func() { assert.NoError(t, locks.Close()); assert.NoError(t, client.Close()) })
-			b := quota.New(locks, keyfuncs.Header("X-User"), always())
-			limits := []quota.Limit{quota.Tokens(1000, quota.PerMonth(nil)), quota.Concurrent(5)}
-			warm, err := b.Reserve(t.Context(), "u", limits, 1)
-			require.NoError(t, err)
-			require.NoError(t, warm.Settle(t.Context(), 1))
+			bubble.Test(t, func(t *testing.T) {
+				link, account := bubble.NewStore(t, bubble.Single).NewLink(), quota.Account{Subject: "u"}
+				b, limits := newBudget(openLinked(t, link)), plans["budget"]
+				warm, err := b.Reserve(t.Context(), "u", limits, 1) // opens the connection, and loads the script
+				require.NoError(t, err)
+				require.NoError(t, warm.Settle(t.Context(), 1))
 
-			monitor := server.Monitor(t)
-			reserve := func(ctx context.Context) error { _, err := b.Reserve(ctx, "u", limits, 100); return err }
-			lose(t, proxy, reserve)
-			// Wait until Redis has run the script.
-			require.Eventually(t, func() bool { return len(monitor.Calls().InScripts().Named("hset")) > 0 }, patience, 10*time.Millisecond)
-			require.Eventually(t, func() bool {
-				s, err := readLimit(t.Context(), server.Client(), "u", "tokens-per-month/UTC")
-				return err == nil && s.spent == 1 && s.held == 0
-			}, quota.TTL/2, 10*time.Millisecond)
+				fault(link)
+				_, err = b.Reserve(t.Context(), "u", limits, 100)
+				require.ErrorIs(t, err, lock.ErrUnavailable)
+				link.Resume()
+				time.Sleep(2 * time.Second)
+				require.Equal(t, 1, used(t, b, account, limits[0]))
+				require.Zero(t, used(t, b, account, limits[1]))
+			})
 		})
 	}
+}
+
+func TestAllScopesAreSettledAfterAnOutage(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		b := budgetFor(t, openRedsync(t, link.Client()), threeScopes(plenty, plenty, plenty))
+		job := quota.Job{Model: "flat", Limits: map[quota.Account][]quota.Limit{userAccount: {plenty}, serviceAccount: {plenty}}}
+		r, err := b.ReserveJob(t.Context(), job)
+		require.NoError(t, err)
+		disconnect(link)
+		require.ErrorIs(t, r.Settle(t.Context(), 7), lock.ErrUnavailable)
+		link.Resume()
+		time.Sleep(2 * time.Second)
+		require.Equal(t, 14, used(t, b, userAccount, plenty))
+		require.Equal(t, 14, used(t, b, serviceAccount, plenty))
+	})
 }
 
 // limitedPod serves h under one limit, and returns the function that sends a request.
@@ -305,14 +289,16 @@ func TestRedisFillsAfterTheLockIsGranted(t *testing.T) {
 }
 
 func TestLostChargeIsReported(t *testing.T) {
-	t.Parallel()
-	server := redistest.Start(t)
-	store := sitetest.OpenLocks(t, server)
-	var seen guardtest.Events
-	kill := func(http.ResponseWriter, *http.Request) { server.Kill() }
-	a := limitedPod(t, memlock.New(), store, quota.Requests(10, time.Minute), kill, middleware.WithObserver(seen.Observe))()
-	require.Equal(t, http.StatusOK, a.StatusCode)
-	require.Empty(t, guardtest.Of[lock.Unprotected](&seen), "the charge is still pending")
-	require.NoError(t, store.Close())
-	require.Equal(t, []lock.Unprotected{{Feature: "quota", Cause: "charge_lost"}}, guardtest.Of[lock.Unprotected](&seen))
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		store := openLinked(t, link)
+		s := serve(t, setup{
+			bubbled: true, budget: quota.New(store, keyfuncs.Path, always(quota.Requests(10, time.Minute))),
+			handler: func(http.ResponseWriter, *http.Request) { disconnect(link) },
+		})
+		require.Equal(t, http.StatusOK, s.get().StatusCode)
+		require.Empty(t, s.seen.Problems(), "the charge is still pending")
+		require.NoError(t, store.Close())
+		require.Equal(t, "quota/charge_lost", s.seen.Problems())
+	})
 }

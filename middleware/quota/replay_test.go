@@ -17,6 +17,7 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -162,18 +163,22 @@ func TestRetryIsNotDeniedBetweenTheReservationAndTheClaimOfItsFirstAttempt(t *te
 }
 
 func TestRetryIsNotDeniedTheQuotaThatItsFirstAttemptUses(t *testing.T) {
-	t.Parallel()
-	server, gate := redistest.Start(t), guardtest.NewGate()
-	pod := func() func(...change) sitetest.Answer {
-		store := sitetest.OpenLocks(t, server)
-		return limitedPod(t, openRedsync(t, server.Client()), store, quota.Requests(1, quota.PerMonth(nil)), gate.Before(guardtest.Nothing),
-			middleware.WithReplay(replay.New(store, time.Minute)), middleware.WithJoin(join.New(nil)), middleware.WithWait(time.Second))
-	}
-	first, second, done := pod(), pod(), make(chan sitetest.Answer)
-	go func() { done <- first(set("Idempotency-Key", "k")) }()
-	<-gate.Begun
-	assert.Contains(t, second(set("Idempotency-Key", "k")).Text, middleware.InProgress)
-	assert.Contains(t, second(set("Idempotency-Key", "other")).Text, middleware.InsufficientQuota)
-	gate.Open()
-	require.Equal(t, http.StatusOK, (<-done).StatusCode)
+	bubble.Test(t, func(t *testing.T) {
+		store, gate := bubble.NewStore(t, bubble.Single), guardtest.NewGate()
+		pod := func() func(...change) sitetest.Answer {
+			locks := openRedsync(t, store.NewLink().Client())
+			stores := openLinked(t, store.NewLink())
+			guard := httplock.New(locks, keyfuncs.Path, middleware.WithQuota(quota.New(stores, keyfuncs.Path, always(quota.Requests(1, month)))),
+				middleware.WithReplay(replay.New(stores, time.Minute)), middleware.WithJoin(join.New(nil)), middleware.WithWait(time.Second))
+			client, _ := bubble.Serve(t, &http.Server{Handler: guard(gate.Before(guardtest.Nothing))})
+			return func(changes ...change) sitetest.Answer { return sitetest.Post(client, "http://site.test/", changes...) }
+		}
+		first, second, done := pod(), pod(), make(chan sitetest.Answer)
+		go func() { done <- first(set("Idempotency-Key", "k")) }()
+		<-gate.Begun
+		assert.Contains(t, second(set("Idempotency-Key", "k")).Text, middleware.InProgress)
+		assert.Contains(t, second(set("Idempotency-Key", "other")).Text, middleware.InsufficientQuota)
+		gate.Open()
+		require.Equal(t, http.StatusOK, (<-done).StatusCode)
+	})
 }

@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -175,23 +174,4 @@ func TestFailureOfOneScopeCancelsTheOthers(t *testing.T) {
 	require.NoError(t, server.Client().Set(t.Context(), "reqlock:{u}:cost/team", "not a hash", 0).Err())
 	require.Equal(t, http.StatusServiceUnavailable, serve(t, setup{budget: b}).get(chat("10"), inTeam).StatusCode)
 	require.Zero(t, used(t, b, userAccount, plenty)+used(t, b, serviceAccount, plenty))
-}
-
-func TestAllScopesAreSettledAfterAnOutage(t *testing.T) {
-	t.Parallel()
-	locks, server := openLocks(t)
-	proxy, scopes := redistest.NewProxy(t, server.Addr()), threeScopes(plenty, plenty, plenty)
-	client := redis.NewClient(&redis.Options{Addr: proxy.Addr()})
-	t.Cleanup(func() { _ = client.Close() })
-	job := quota.Job{Model: "flat", Limits: map[quota.Account][]quota.Limit{userAccount: {plenty}, serviceAccount: {plenty}}}
-	r, err := budgetFor(t, openRedsync(t, client), scopes).ReserveJob(t.Context(), job)
-	require.NoError(t, err)
-	proxy.Refuse(true)
-	proxy.CutAll()
-	require.ErrorIs(t, r.Settle(t.Context(), 7), lock.ErrUnavailable)
-	proxy.Refuse(false)
-	b := budgetFor(t, locks, scopes)
-	require.Eventually(t, func() bool {
-		return used(t, b, userAccount, plenty) == 14 && used(t, b, serviceAccount, plenty) == 14
-	}, time.Minute, 20*time.Millisecond)
 }

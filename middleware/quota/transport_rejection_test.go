@@ -2,11 +2,14 @@ package quota_test
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/gin-gonic/gin"
@@ -15,6 +18,7 @@ import (
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -112,6 +116,25 @@ func TestHandlerKeepsItsResponseAfterACheaperCall(t *testing.T) {
 		http.Error(w, "database error", http.StatusInternalServerError)
 	}})
 	assert.Equal(t, http.StatusInternalServerError, s.send().StatusCode)
+}
+
+// The guard sends no denial to a request whose deadline has passed, so it must not discard the error.
+func TestHandlerKeepsItsErrorAfterAnOuterDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithQuota(transportBudget(t, memlock.New(), quota.Cost(155, month))))
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		w, r := httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodPost, "/", nil)
+		user("u")(r)
+		guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			unreachable := roundTripper(func(*http.Request) (*http.Response, error) { return nil, errors.ErrUnsupported })
+			call := sitetest.Read(quota.Transport(unreachable).RoundTrip(exchange{}.newRequest().WithContext(r.Context())))
+			require.Contains(t, call.Text, middleware.InsufficientQuota)
+			<-r.Context().Done()
+			http.Error(w, "timeout", http.StatusGatewayTimeout)
+		})).ServeHTTP(w, r)
+		require.Equal(t, http.StatusGatewayTimeout, w.Code)
+	})
 }
 
 func TestAnotherAgentsCallDoesNotHideARejection(t *testing.T) {
@@ -270,7 +293,6 @@ func TestTransportCanUseTheLastMicro(t *testing.T) {
 // A call reserves only from token and cost limits. It must still be rejected if its request has a
 // calendar limit on requests.
 func TestOutageRejectsACallOnlyIfItsRequestHasACalendarLimit(t *testing.T) {
-	t.Parallel()
 	for name, tt := range map[string]struct {
 		requests      quota.Limit
 		status, calls int
@@ -279,15 +301,18 @@ func TestOutageRejectsACallOnlyIfItsRequestHasACalendarLimit(t *testing.T) {
 		"sliding window": {quota.Requests(5, time.Hour), http.StatusOK, 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			locks, server := openLocks(t)
-			p, tokens := newProvider(t, said("2")), quota.Tokens(1000, time.Hour)
-			ctx := inJob(t, transportBudget(t, locks, tokens), tt.requests, tokens)
-			server.Kill()
-			defer server.Restart() // Close would otherwise wait for the job's pending Cancel.
-			a := p.call(ctx, streamRequest)
-			require.NoError(t, a.Err)
-			assert.Equal(t, tt.status, a.StatusCode, a.Text)
-			assert.EqualValues(t, tt.calls, p.calls.Load(), "calls that reached the provider")
+			bubble.Test(t, func(t *testing.T) {
+				link, tokens, calls := bubble.NewStore(t, bubble.Single).NewLink(), quota.Tokens(1000, time.Hour), 0
+				ctx := inJob(t, transportBudget(t, openLinked(t, link), tokens), tt.requests, tokens)
+				disconnect(link)
+				a := sitetest.Read(quota.Transport(roundTripper(func(*http.Request) (*http.Response, error) {
+					calls++
+					return &http.Response{StatusCode: http.StatusOK, Header: http.Header{}, Body: http.NoBody}, nil
+				})).RoundTrip(exchange{}.newRequest().WithContext(ctx)))
+				require.NoError(t, a.Err)
+				assert.Equal(t, tt.status, a.StatusCode, a.Text)
+				assert.Equal(t, tt.calls, calls, "calls that reached the provider")
+			})
 		})
 	}
 }

@@ -19,13 +19,24 @@ type Opened struct {
 	Peer reservations.Store // the Store of another process, or the same Store if it cannot be shared
 }
 
-// Run checks each obligation in a subtest, and calls open once for each subtest. The Store can
-// already contain other subjects. The function open must register the clean-up with t.Cleanup. The
-// clock of the Store must run at about the same rate as the clock of this process.
+// Run checks the obligations for which no time must pass. It runs each in a subtest, and calls open
+// once for each subtest. The Store can already contain other subjects. The function open must
+// register the clean-up with t.Cleanup.
 func Run(t *testing.T, open func(t *testing.T) Opened) {
 	for _, o := range obligations {
 		t.Run(o.name, func(t *testing.T) {
 			o.check(t, subject{open(t), strings.ReplaceAll(t.Name(), "/", ":")})
+		})
+	}
+}
+
+// RunTimed is like [Run] for the other obligations, which it checks to the millisecond. It runs
+// each call of open, together with its check, through inBubble, which is [testing/synctest.Test] or
+// a function that calls it. The Store must use the clock of the bubble, and its calls must take no time.
+func RunTimed(t *testing.T, inBubble func(*testing.T, func(*testing.T)), open func(t *testing.T) Opened) {
+	for _, o := range timedObligations {
+		t.Run(o.name, func(t *testing.T) {
+			inBubble(t, func(t *testing.T) { o.check(t, subject{open(t), "subject"}) })
 		})
 	}
 }
@@ -49,20 +60,23 @@ var obligations = []obligation{
 	{"Cancel undoes a reservation", testCancel},
 	{"a Reserve after its Cancel has no effect", testCancelBeforeReserve},
 	{"Held reports a denial caused by running reservations", testHeld},
-	{"a lapsed reservation frees its slot and stays spent", testLapse},
-	{"Renew replaces the TTL", testRenew},
 	{"a changed limit applies immediately", testChangedLimit},
 	{"every reservation takes a slot", testEveryReservationTakesASlot},
-	{"a reservation succeeds after the reported wait", testReportedWait},
-	{"windows slide", testSlidingWindow},
-	{"calendar windows end", testCalendarWindow},
-	{"a late settlement counts in the original window", testLateSettle},
 	{"large counts are exact", testLargeCounts},
 	{"limits are independent", testIndependentLimits},
 	{"subjects are independent", testIndependentSubjects},
 	{"processes share subjects", testSharedSubject},
 	{"concurrent reservations do not exceed a limit", testConcurrentReserve},
 	{"only one concurrent settlement succeeds", testConcurrentSettle},
+}
+
+var timedObligations = []obligation{
+	{"a lapsed reservation frees its slot and stays spent", testLapse},
+	{"Renew replaces the TTL", testRenew},
+	{"a reservation succeeds after the reported wait", testReportedWait},
+	{"windows slide", testSlidingWindow},
+	{"calendar windows end", testCalendarWindow},
+	{"a late settlement counts in the original window", testLateSettle},
 }
 
 // A subject is a quota subject in the Store under test. It starts without any usage.
@@ -73,7 +87,7 @@ type subject struct {
 
 // short is a TTL that expires during a test, and long is a window that does not end in a test.
 const (
-	short = 150 * time.Millisecond
+	short = 10 * time.Second
 	long  = time.Hour
 )
 
@@ -178,9 +192,11 @@ func (s subject) requireEnded(t testing.TB, r reservations.Reservation) {
 	require.ErrorIs(t, s.Renew(t.Context(), s.name, r.ID, time.Minute), reservations.ErrLapsed)
 }
 
-func eventually(t testing.TB, condition func() bool) {
+// requireChangeAfter requires that the usage of l changes from one value to another exactly after d.
+func (s subject) requireChangeAfter(t testing.TB, d time.Duration, l reservations.Limit, from, to int64) {
 	t.Helper()
-	for deadline := time.Now().Add(5 * time.Second); !condition(); time.Sleep(5 * time.Millisecond) {
-		require.True(t, time.Now().Before(deadline), "the condition was not met within five seconds")
-	}
+	time.Sleep(d - time.Millisecond)
+	s.requireSpent(t, l, from)
+	time.Sleep(time.Millisecond)
+	s.requireSpent(t, l, to)
 }

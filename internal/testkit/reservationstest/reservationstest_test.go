@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -221,13 +222,14 @@ func (s *faultyStore) open() Opened {
 }
 
 func TestSuiteAcceptsACorrectStore(t *testing.T) {
-	t.Parallel()
-	Run(t, func(*testing.T) Opened { return newFaultyStore("").open() })
+	open := func(*testing.T) Opened { return newFaultyStore("").open() }
+	Run(t, open)
+	RunTimed(t, synctest.Test, open)
 }
 
 // The table maps each fault to the obligation that must detect it.
 func TestSuiteFindsFaults(t *testing.T) {
-	t.Parallel()
+	all := slices.Concat(obligations, timedObligations)
 	covered := make(map[string]bool)
 	for fault, name := range map[string]string{
 		"reports the usage before the reservation":                     "a reservation within all limits is made",
@@ -262,15 +264,13 @@ func TestSuiteFindsFaults(t *testing.T) {
 	} {
 		covered[name] = true
 		t.Run(fault, func(t *testing.T) {
-			t.Parallel()
-			for _, o := range obligations {
-				if o.name == name {
-					require.True(t, fails(t, o, newFaultyStore(fault)), name)
-				}
-			}
+			synctest.Test(t, func(t *testing.T) {
+				o := all[slices.IndexFunc(all, func(o obligation) bool { return o.name == name })]
+				require.True(t, fails(t, o, newFaultyStore(fault)), name)
+			})
 		})
 	}
-	for _, o := range obligations {
+	for _, o := range all {
 		require.True(t, covered[o.name], "no fault shows that %q can fail", o.name)
 	}
 }

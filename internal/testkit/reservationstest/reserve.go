@@ -124,7 +124,7 @@ func testLapse(t testing.TB, s subject) {
 	r := reservation(60, requests(9), tokens(100), slots(1))
 	r.TTL = short
 	s.requireReserved(t, r, 1, 60, 1)
-	eventually(t, func() bool { return s.spent(t, slots(0)) == 0 })
+	s.requireChangeAfter(t, short, slots(0), 1, 0)
 	s.requireSpent(t, requests(0), 1)
 	s.requireSpent(t, tokens(0), 60)
 	other := reservation(1, slots(1))
@@ -182,15 +182,14 @@ func testRenew(t testing.TB, s subject) {
 	r.TTL = short
 	s.requireReserved(t, r, 60, 1)
 	s.renew(t, r, time.Minute)
-	time.Sleep(2 * short)
-	s.requireSpent(t, slots(0), 1)
+	s.requireChangeAfter(t, time.Minute, slots(0), 1, 0)
 	s.settle(t, r, 50)
 	s.requireSpent(t, tokens(0), 50)
 
 	shortened := reservation(1, slots(9))
 	s.requireReserved(t, shortened, 1)
 	s.renew(t, shortened, short)
-	eventually(t, func() bool { return s.spent(t, slots(0)) == 0 })
+	s.requireChangeAfter(t, short, slots(0), 1, 0)
 	s.renew(t, shortened, time.Minute)
 	s.requireSpent(t, slots(0), 1)
 }

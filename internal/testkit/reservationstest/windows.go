@@ -17,8 +17,8 @@ func testChangedLimit(t testing.TB, s subject) {
 	s.requireReserved(t, reservation(1, tokens(121)), 121)
 }
 
-// window is short enough for a test to wait for its end, but much longer than one call.
-const window = time.Second
+// window is the length of the windows that end during a test. A bubble starts at the beginning of one.
+const window = time.Minute
 
 // shortWindow returns a token limit with a short sliding window.
 func shortWindow(n int64) reservations.Limit {
@@ -26,52 +26,31 @@ func shortWindow(n int64) reservations.Limit {
 }
 
 func testReportedWait(t testing.TB, s subject) {
-	for i := range 2 {
-		l := shortWindow(100)
-		if i == 1 {
-			l = calendar(100, window)
-		}
+	for _, l := range []reservations.Limit{calendar(100, window), shortWindow(100)} {
 		s.requireReserved(t, reservation(100, l), 100)
-		for denied := 0; ; denied++ { // a short extra wait is allowed
-			reply := s.reserve(t, reservation(30, l))
-			if reply.Denied < 0 {
-				require.Positive(t, denied)
-				break
-			}
-			require.Less(t, denied, 3)
-			require.Positive(t, reply.Wait)
-			require.LessOrEqual(t, reply.Wait, 2*window)
-			time.Sleep(reply.Wait)
-		}
+		time.Sleep(s.requireDenied(t, reservation(30, l), 0, 100) - time.Millisecond)
+		require.Equal(t, time.Millisecond, s.reserve(t, reservation(30, l)).Wait, l.Name)
+		time.Sleep(time.Millisecond)
+		require.Equal(t, -1, s.reserve(t, reservation(30, l)).Denied, l.Name)
 	}
 }
 
 func testSlidingWindow(t testing.TB, s subject) {
-	began := time.Now()
 	s.requireReserved(t, reservation(100, shortWindow(100)), 100)
-	for last := int64(100); last > 0; time.Sleep(window / 50) {
-		spent := s.spent(t, shortWindow(0))
-		require.LessOrEqual(t, spent, last)
-		if time.Since(began) > 3*window {
-			require.Zero(t, spent)
-		}
-		last = spent
+	for _, spent := range []int64{100, 100, 50, 0} {
+		time.Sleep(window / 2)
+		s.requireSpent(t, shortWindow(0), spent)
 	}
-	require.GreaterOrEqual(t, time.Since(began), window)
 	s.requireReserved(t, reservation(100, shortWindow(100)), 100)
 }
 
 func testCalendarWindow(t testing.TB, s subject) {
 	l := calendar(100, window)
 	s.requireReserved(t, reservation(100, l), 100)
-	wait := s.requireDenied(t, reservation(1, l), 0, 100)
-	require.LessOrEqual(t, wait, window)
-	eventually(t, func() bool { return s.spent(t, l) == 0 })
-	require.False(t, time.Now().Add(time.Second/100).Before(l.Calendar[2]))
+	require.Equal(t, window, s.requireDenied(t, reservation(1, l), 0, 100))
+	s.requireChangeAfter(t, window, l, 100, 0)
 	s.requireReserved(t, reservation(100, l), 100)
-	reply := s.reserve(t, reservation(1, l))
-	require.Equal(t, 0, reply.Denied)
-	require.InDelta(t, time.Until(l.Calendar[3]), reply.Wait, float64(time.Minute))
+	require.Equal(t, long, s.requireDenied(t, reservation(1, l), 0, 100))
 }
 
 func testLateSettle(t testing.TB, s subject) {
@@ -79,7 +58,7 @@ func testLateSettle(t testing.TB, s subject) {
 	late, cancelled := reservation(60, l), reservation(20, l)
 	s.requireReserved(t, late, 60)
 	s.requireReserved(t, cancelled, 80)
-	eventually(t, func() bool { return s.spent(t, l) == 0 })
+	s.requireChangeAfter(t, window, l, 80, 0)
 	s.requireReserved(t, reservation(50, l), 50)
 	s.settle(t, late, 1000)
 	s.cancel(t, cancelled)
