@@ -139,8 +139,9 @@ func WithInterrupt(grace time.Duration) Option {
 	return base.Option(err, func(c *config) { c.grace = grace })
 }
 
-// WithSkip passes a request directly to the handler if skip returns true. OPTIONS
-// requests are always skipped, except with [WithVerify].
+// WithSkip passes a request directly to the handler if skip returns true. Such a request bypasses
+// the whole guard, including its quotas and replay. OPTIONS requests are always skipped, except
+// with [WithVerify].
 //
 // The guard calls skip concurrently, once per request, before the key function.
 // skip must not read the body.

@@ -20,13 +20,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-func docsKeys(authenticatedUser func(*http.Request) string) (_, _, _ keyfuncs.Func) {
-	user := func(r *http.Request) (string, error) { return authenticatedUser(r), nil } // your own function
-	cart := keyfuncs.Join(keyfuncs.Const("cart"), user)
-	chat := keyfuncs.Join(keyfuncs.Const("chat"), user, keyfuncs.PathValue("session"))
-	return user, cart, chat
-}
-
 func docsJoin(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) http.Handler, error) {
 	sharer, err := join.For(locks) // only redislock shares between pods
 	if err != nil {
@@ -45,12 +38,10 @@ func docsReplay(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) 
 	return guard, nil
 }
 
-// TestRequestDocs runs the code of keys.md, duplicates.md and retries.md.
+// TestRequestDocs runs the code of duplicates.md and retries.md.
 func TestRequestDocs(t *testing.T) {
 	locks := sitetest.OpenLocks(t, redistest.Start(t))
-	user, cart, chat := docsKeys(func(*http.Request) string { return "ann" })
-	_, err := middleware.NewGuard(locks, chat)
-	require.NoError(t, err)
+	user, cart := keyfuncs.Const("ann"), keyfuncs.Const("cart")
 	joined, err := docsJoin(locks, cart, user)
 	require.NoError(t, err)
 	recorded, err := docsReplay(locks, cart, user)

@@ -37,12 +37,13 @@ func addCheckout(router *gin.Engine, locks lock.Locker, currentUser func(*gin.Co
 		c.Set("userID", u.ID)
 	}
 	user := ginlock.Value("userID")
-	router.POST("/checkout", identify, ginlock.New(locks, user), checkout)
+	key := keyfuncs.Join(keyfuncs.Const("user"), user) // All guards of a Locker share its keys.
+	router.POST("/checkout", identify, ginlock.New(locks, key), checkout)
 }
 
-func addBookings(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, book gin.HandlerFunc) {
+func addBookings(router *gin.Engine, locks lock.Locker, key keyfuncs.Func, book gin.HandlerFunc) {
 	desk := keyfuncs.Join(keyfuncs.Const("desk"), keyfuncs.PathValue("desk"))
-	router.POST("/desks/:desk/bookings", ginlock.New(locks, user), ginlock.New(locks, desk), book)
+	router.POST("/desks/:desk/bookings", ginlock.New(locks, key), ginlock.New(locks, desk), book)
 }
 
 func addTransfers(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, transfer, rewriteBalances gin.HandlerFunc) error {

@@ -87,7 +87,7 @@ func TestAnonymousRequestStillGets401(t *testing.T) {
 		return nil
 	})
 	assert.Equal(t, http.StatusUnauthorized, post(0, "/checkout", sitetest.Set("X-User", "")).StatusCode)
-	assert.Equal(t, "ann", post(0, "/checkout", sitetest.Set("X-User", "ann")).Text)
+	assert.Equal(t, "user:ann", post(0, "/checkout", sitetest.Set("X-User", "ann")).Text)
 }
 
 func TestBookingHoldsTheUserAndTheDesk(t *testing.T) {
