@@ -86,7 +86,7 @@ const (
 	maxLimit             = 999_999_999_999_999 // largest limit that package quota accepts
 	maxSlots             = 10_000              // largest Size that package slots accepts
 	defaultInterruptWait = 5 * time.Second
-	defaultDemoWait      = 15 * time.Second // outlasts the longest answer of the built-in model at its default speed
+	defaultDemoWait      = 10 * time.Second // outlasts the longest answer of the built-in model at its default speed
 )
 
 // parseConfig parses the command line. It returns flag.ErrHelp for -h. Its errors
@@ -95,7 +95,7 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	c := config{
 		listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond,
 		locker: lockerQueue, fallback: fallbackNone,
-		modelDelay: 200 * time.Millisecond, policy: policyWait, wait: 3 * time.Second, replay: 10 * time.Minute,
+		modelDelay: 150 * time.Millisecond, policy: policyWait, wait: 3 * time.Second, replay: 10 * time.Minute,
 	}
 	var redisAddr, upstream, apiKey string
 	flags := flag.NewFlagSet("chatserver", flag.ContinueOnError)

@@ -16,7 +16,7 @@ func noEnv(string) string { return "" }
 func TestParseConfigDefaults(t *testing.T) {
 	c, err := parseConfig(nil, func(string) string { t.Error("the environment was read without -upstream"); return "" })
 	require.NoError(t, err)
-	assert.Equal(t, config{listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond, locker: lockerQueue, modelDelay: 200 * time.Millisecond, policy: policyWait, wait: 15 * time.Second, fallback: fallbackNone, replay: 10 * time.Minute}, c)
+	assert.Equal(t, config{listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond, locker: lockerQueue, modelDelay: 150 * time.Millisecond, policy: policyWait, wait: 10 * time.Second, fallback: fallbackNone, replay: 10 * time.Minute}, c)
 }
 
 func TestParseConfig(t *testing.T) {

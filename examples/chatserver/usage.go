@@ -31,7 +31,7 @@ Model:
   -api-key key            API key for -upstream (default $OPENAI_API_KEY)
   -upstream-slots n       concurrent model calls of all pods; further messages
                           wait for up to 30s (default 0, which means no limit)
-  -model-delay duration   time per token of the built-in model (default 200ms)
+  -model-delay duration   time per token of the built-in model (default 150ms)
 
 Concurrent and repeated messages:
   -policy mode            what a message does if its session is busy
@@ -41,7 +41,7 @@ Concurrent and repeated messages:
                             interrupt  stop the running answer and replace it
   -wait duration          how long a message waits before it gets a 429
                           (default 5s with -policy interrupt, 3s with -upstream
-                          or -model-delay, and otherwise 15s)
+                          or -model-delay, and otherwise 10s)
   -replay duration        how long to keep an answer for retries with the same
                           Idempotency-Key; 0 ignores the header (default 10m)
   -replay-prompts         also replay equal messages without an Idempotency-Key

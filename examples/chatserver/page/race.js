@@ -2,22 +2,22 @@ import { chat } from "/page/api.js";
 import { checkStatus } from "/page/status.js";
 import { answering, explain, ownRun, seconds, tally, timing } from "/page/words.js";
 
-// Long enough for the second message to wait visibly.
+// The demo model quotes the question, so a short question keeps a scene short.
 const questions = [
-  "Why is the sky blue by day, red in the evening, and black at night?",
-  "Why is grass green in spring, yellow in summer, and gone by the winter?",
-  "How deep is the sea where it is deepest, and who has been there?",
-  "How far away is the moon tonight, and how long is the way there?",
-  "What do bees eat when it is cold outside and nothing is in flower?",
+  "Why is the sky blue?",
+  "Why is the grass green?",
+  "How deep is the sea?",
+  "How far is the moon?",
+  "What do wild bees eat?",
 ];
 
 // What each button sends, as [user, session, question] of each tab. Browsers open
 // six connections to a server: more tabs than that would wait in the browser.
 const races = {
-  same: [["alice", "tabs", 0], ["alice", "tabs", 1]],
   twice: [["alice", "tabs", 0], ["alice", "tabs", 0]],
-  users: [["alice", "tabs", 0], ["bob", "tabs", 1]],
+  same: [["alice", "tabs", 0], ["alice", "tabs", 1]],
   crowd: [0, 1, 2, 3, 4].map((i) => ["alice", "tabs", i]),
+  users: [["alice", "tabs", 0], ["bob", "tabs", 1]],
 };
 
 // race sends from several tabs at the same moment and shows their progress.
@@ -25,8 +25,6 @@ export async function race(name, model) {
   const buttons = document.querySelectorAll("[data-race]");
   for (const b of buttons) b.disabled = true;
   const tabs = races[name].map(([user, session, i], n) => new Tab(n + 1, user, session, questions[i]));
-  const sum = document.getElementById("sum");
-  sum.textContent = "";
   document.getElementById("tabs").replaceChildren(...tabs.map((t) => t.element));
 
   const start = performance.now();
@@ -35,15 +33,22 @@ export async function race(name, model) {
     const now = performance.now() - start;
     const end = Math.max(...tabs.map((t) => t.ended ?? now), 1);
     for (const t of tabs) t.draw(now, end);
+    drawSum(tabs);
     if (!over) requestAnimationFrame(draw);
   };
   requestAnimationFrame(draw);
   await Promise.all(tabs.map((t) => t.run(start, model)));
   over = true;
   draw();
-  const roles = tabs.filter((t) => !t.failed).map((t) => t.role);
-  if (roles.length > 0 && roles.every((role) => role)) sum.textContent = tally(roles);
   for (const b of buttons) b.disabled = false;
+}
+
+// drawSum counts the answers that have started, so a saving appears before they end.
+function drawSum(tabs) {
+  const roles = tabs.filter((t) => t.role && !t.failed).map((t) => t.role);
+  const text = roles.length > 0 ? tally(roles) : "";
+  const sum = document.getElementById("sum");
+  if (sum.textContent !== text) sum.textContent = text;
 }
 
 class Tab {

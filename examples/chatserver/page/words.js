@@ -20,8 +20,8 @@ export function ownRun(role) {
 // tally summarizes how often the model ran for the given answers.
 export function tally(roles) {
   const runs = roles.filter(ownRun).length;
-  const shared = runs < roles.length;
-  return `${count(roles.length, "answer")} from ${count(runs, "run")} of the model${shared ? ": equal messages share an answer" : ""}.`;
+  const saving = runs < roles.length ? `: ${count(roles.length - runs, "call")} saved` : "";
+  return `${count(roles.length, "answer")} from ${count(runs, "model call")}${saving}.`;
 }
 
 function count(n, thing) {

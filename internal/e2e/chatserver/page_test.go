@@ -101,7 +101,7 @@ func TestPageTwoTabs(t *testing.T) {
 		bothDone  = `document.querySelectorAll(".tab[data-state=done]").length === 2`
 		oneIsBusy = `document.querySelectorAll(".tab[data-state=done]").length === 1 && document.querySelectorAll(".tab[data-state=refused]").length === 1`
 	)
-	const shared = "2 answers from 1 run of the model: equal messages share an answer."
+	const shared = "2 answers from 1 model call: 1 call saved."
 	waiting, rejecting := startPod(t, "-wait", "1m"), startPod(t, "-wait", "0")
 	tests := []struct {
 		name         string
@@ -111,9 +111,9 @@ func TestPageTwoTabs(t *testing.T) {
 		roles        []string
 		sum          string
 	}{
-		{"one session waits", waiting, "same", oneWaits, bothDone, []string{"leader", "queued"}, "2 answers from 2 runs of the model."},
-		{"one session is rejected", rejecting, "same", `true`, oneIsBusy, []string{"leader"}, "1 answer from 1 run of the model."},
-		{"two users do not wait", rejecting, "users", bothRun, bothDone, []string{"leader", "leader"}, "2 answers from 2 runs of the model."},
+		{"one session waits", waiting, "same", oneWaits, bothDone, []string{"leader", "queued"}, "2 answers from 2 model calls."},
+		{"one session is rejected", rejecting, "same", `true`, oneIsBusy, []string{"leader"}, "1 answer from 1 model call."},
+		{"two users do not wait", rejecting, "users", bothRun, bothDone, []string{"leader", "leader"}, "2 answers from 2 model calls."},
 		{"one message, twice", waiting, "twice", bothRun, bothDone, []string{"joined", "leader"}, shared},
 		{"one message, twice, without waiting", rejecting, "twice", bothRun, bothDone, []string{"joined", "leader"}, shared},
 	}
@@ -136,7 +136,7 @@ func TestPageTwoTabs(t *testing.T) {
 				assert.Regexp(t, `^(leader|queued|joined): waited .* s, first token after .* s, complete after .* s$`, status)
 			}
 			assert.ElementsMatch(t, tt.roles, roles)
-			b.until(`document.querySelector("#sum").textContent !== ""`)
+			b.until(`!document.querySelector("[data-race]").disabled`)
 			assert.Equal(t, tt.sum, b.texts("#sum")[0])
 			if answers := b.texts(".tab .answer"); tt.button == "twice" {
 				assert.Contains(t, answers[0], "Hello alice,")
@@ -145,6 +145,18 @@ func TestPageTwoTabs(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The model never ends its answer here, so the saving cannot depend on the model's speed.
+func TestFirstSceneShowsItsSavingOnAPhone(t *testing.T) {
+	parallel(t)
+	b := openTab(t)
+	b.do(chromedp.EmulateViewport(360, 640))
+	b.load(startPod(t, "-model-delay", "1h"))
+	b.do(chromedp.Click(chromedp.CSS("[data-race]:first-child")))
+	b.until(`document.querySelector("#sum").textContent === "2 answers from 1 model call: 1 call saved."`)
+	b.until(`scrollY === 0 && document.querySelector("#sum").getBoundingClientRect().bottom < innerHeight`)
+	b.until(`document.documentElement.scrollWidth <= innerWidth`)
 }
 
 func TestPageFiveTabs(t *testing.T) {
@@ -162,11 +174,11 @@ func TestPageReplays(t *testing.T) {
 	race := func(sum string) {
 		t.Helper()
 		b.do(chromedp.Click(chromedp.CSS("[data-race=twice]")))
-		b.until(`document.querySelector("#sum").textContent === "` + sum + `: equal messages share an answer."`)
+		b.until(`document.querySelector("#sum").textContent === "` + sum + `" && !document.querySelector("[data-race]").disabled`)
 	}
-	race("2 answers from 1 run of the model")
+	race("2 answers from 1 model call: 1 call saved.")
 	first := b.texts(".tab .answer")
-	race("2 answers from 0 runs of the model")
+	race("2 answers from 0 model calls: 2 calls saved.")
 	assert.Equal(t, first, b.texts(".tab .answer"))
 	assert.Len(t, b.texts(".tab .bar .joined"), 2)
 	for _, status := range b.texts(".tab .status") {
