@@ -1,58 +1,10 @@
 // These tests use a fake clock and a fake fetch. Run with: node --test browser/silence.test.js
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { setImmediate } from "node:timers/promises";
-import { createClient } from "./reqlock.js";
+import { after, chat, gatewayError, json, minute, second, silent, simulate, stalls, whole } from "./simulate.js";
 
 const url = "http://127.0.0.1/messages";
 const post = { method: "POST", body: "hello" };
-const chat = { streamURL: "http://127.0.0.1/stream", stopURL: "http://127.0.0.1/stop" };
-const second = 1000;
-const minute = 60 * second;
-
-// simulate answers the nth request with the nth step. It runs the action until that ends, and resolves to
-// the action's value or error, the time, and the requests.
-async function simulate(t, steps, action, options = chat) {
-  let now = 0;
-  const timers = new Set();
-  t.mock.method(globalThis, "setTimeout", (run, ms = 0) => {
-    const timer = { run, at: now + ms };
-    timers.add(timer);
-    return timer;
-  });
-  t.mock.method(globalThis, "clearTimeout", (timer) => timers.delete(timer));
-
-  const requests = [];
-  const fetch = (url, { headers, signal }) => {
-    const n = requests.push({ url, signal, key: headers.get("Idempotency-Key") });
-    return new Promise((resolve, reject) => {
-      signal.addEventListener("abort", () => reject(signal.reason));
-      steps[Math.min(n, steps.length) - 1](resolve);
-    });
-  };
-  let result;
-  action(createClient({ ...options, fetch })).then(
-    (value) => (result = { value }),
-    (error) => (result = { error }),
-  );
-  for (await setImmediate(); !result; await setImmediate()) {
-    const [next] = [...timers].sort((a, b) => a.at - b.at);
-    assert.ok(next && next.at < 60 * minute, "the call hangs");
-    timers.delete(next);
-    now = next.at;
-    next.run();
-  }
-  return { ...result, took: now, requests };
-}
-
-// These functions create steps.
-const silent = () => {};
-const after = (ms, step) => (respond) => setTimeout(() => step(respond), ms);
-const json = (status, body) => (respond) => respond(Response.json(body, { status }));
-const typed = (type, body) => (respond) => respond(new Response(body(), { headers: { "Content-Type": type } }));
-const whole = (text) => typed("text/event-stream", () => text);
-const stalls = (text, type = "text/event-stream") => typed(type, () => new ReadableStream({ start: (c) => c.enqueue(new TextEncoder().encode(text)) }));
-
 const first = "data: one\nid: RUN:1\n\n";
 const done = "data: [DONE]\nid: RUN:2\n\n";
 const paid = json(201, "paid");
@@ -118,7 +70,6 @@ test("a silent Stop without a name is not repeated", async (t) => {
 
 const keyed = { ...post, headers: { "Idempotency-Key": "mine" } };
 const notIdempotent = { ...chat, idempotent: false };
-const gatewayError = (status) => (respond) => respond(new Response("<html>", { status }));
 for (const [name, options, init, idempotent] of [
   ["a POST", {}, post, false],
   ["a POST of a client with only a stopURL", { stopURL: chat.stopURL }, post, false],

@@ -31,6 +31,8 @@ type simulation struct {
 
 var allFaults = []any{502, 504, "cut", "end", "silence"}
 
+var releasesWithClient = map[string]string{"0.4.0": releasetest.Fourth, "0.5.0": releasetest.Fifth}
+
 func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 	client, err := filepath.Abs("browser/reqlock.js")
 	require.NoError(t, err)
@@ -39,37 +41,67 @@ func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 		sim := simulation{ClientFile: client, Users: testkit.Size(48, 1000), FaultKinds: allFaults, HangAfter: 60_000}
 		assert.Empty(t, sim.run(t, currentPods(t)))
 	})
-	t.Run("released pods", func(t *testing.T) {
-		parallel(t)
-		sim := simulation{ClientFile: client, Users: 24, FaultKinds: allFaults, HangAfter: 60_000}
-		assert.Empty(t, sim.run(t, releasetest.Build(t, releasetest.Fourth, faultPods)))
-	})
+	for version, commit := range releasesWithClient {
+		t.Run("pods of "+version, func(t *testing.T) {
+			parallel(t)
+			sim := simulation{ClientFile: client, Users: 24, FaultKinds: allFaults, HangAfter: 60_000}
+			assert.Empty(t, sim.run(t, releasetest.Build(t, commit, faultPods)))
+		})
+	}
 }
 
-func TestReleasedBrowserClient(t *testing.T) {
-	source, err := exec.Command(testkit.Program(t, "git", "apt-get install git"), "show", releasetest.Fourth+":browser/reqlock.js").Output()
-	if err != nil {
-		testkit.Missing(t, "the released client is not in this clone: use a full git clone, or run git fetch --unshallow")
+func TestReleasedBrowserClientsWorkWithCurrentPods(t *testing.T) {
+	for version, faults := range map[string][]any{"0.4.0": {"cut"}, "0.5.0": allFaults} {
+		t.Run(version, func(t *testing.T) {
+			parallel(t)
+			sim := simulation{ClientFile: releasedClient(t, version), Users: 12, FaultKinds: faults, HangAfter: 60_000}
+			assert.Empty(t, sim.run(t, currentPods(t)))
+		})
 	}
-	client := filepath.Join(t.TempDir(), "released.mjs")
-	require.NoError(t, os.WriteFile(client, source, 0o600))
-	t.Run("works with current pods", func(t *testing.T) {
-		parallel(t)
-		sim := simulation{ClientFile: client, Users: 12, FaultKinds: []any{"cut"}, HangAfter: 60_000}
-		assert.Empty(t, sim.run(t, currentPods(t)))
-	})
+}
+
+// TestBrowserClientUnitTests runs the same programs with the current client.
+func TestReleasedProgramsMatchTheirClients(t *testing.T) {
+	parallel(t)
+	node := testkit.Program(t, "node", "apt-get install nodejs, or brew install node")
+	report := func(clientVersion string) string {
+		cmd := exec.CommandContext(t.Context(), node, "--test-reporter=tap", "browser/released.test.js")
+		cmd.Env = append(os.Environ(), "REQLOCK_CLIENT="+releasedClient(t, clientVersion))
+		out, _ := cmd.CombinedOutput() // The program of the other release fails.
+		return string(out)
+	}
+	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.4.0$`, report("0.4.0"))
+	newer := report("0.5.0")
+	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.5.0$`, newer)
+	assert.Regexp(t, `not ok \d+ - a slow report starts once`, newer, "the program must detect that 0.5.0 repeats a slow POST")
+}
+
+func TestSimulationFindsTheFaultsOfTheFirstClient(t *testing.T) {
+	client := releasedClient(t, "0.4.0")
 	// Each kind of fault runs alone, so that a problem has only one possible cause.
 	for fault, problem := range map[any]string{
 		502:       "a payment has not run once",
 		"end":     "a wrong answer looks complete",
 		"silence": "a call has not ended",
 	} {
-		t.Run("the simulation finds that "+problem, func(t *testing.T) {
+		t.Run(problem, func(t *testing.T) {
 			parallel(t)
 			sim := simulation{ClientFile: client, Users: 12, FaultKinds: []any{fault}, HangAfter: 10_000}
 			assert.Contains(t, sim.run(t, currentPods(t)), problem)
 		})
 	}
+}
+
+// releasedClient writes the browser client of a release to a file.
+func releasedClient(t *testing.T, version string) (path string) {
+	git := testkit.Program(t, "git", "apt-get install git")
+	source, err := exec.Command(git, "show", releasesWithClient[version]+":browser/reqlock.js").Output()
+	if err != nil {
+		testkit.Missing(t, "the released client is not in this clone: use a full git clone, or run git fetch --unshallow")
+	}
+	path = filepath.Join(t.TempDir(), "released.mjs")
+	require.NoError(t, os.WriteFile(path, source, 0o600))
+	return path
 }
 
 func currentPods(t *testing.T) (binary string) {

@@ -20,6 +20,7 @@ const (
 	second
 	third
 	fourth
+	fifth
 )
 
 var releases = []struct {
@@ -31,6 +32,7 @@ var releases = []struct {
 	second: {releasetest.Second, []string{"pod.go", "pod_71377d0.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock"}},
 	third:  {releasetest.Third, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 	fourth: {releasetest.Fourth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	fifth:  {releasetest.Fifth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 }
 
 var (

@@ -1,0 +1,68 @@
+// Each test is a program that was written for a released client. Do not change a program to make it pass.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { after, chat, gatewayError, json, reqlock, second, silent, simulate, stalls, whole } from "./simulate.js";
+
+const site = "http://127.0.0.1";
+const post = { method: "POST", body: "hello" };
+const word = (n) => `data: word${n}\nid: RUN:${n}\n\n`;
+const done = "data: [DONE]\nid: RUN:3\n\n";
+const routes = (requests) => requests.map(({ url }) => new URL(url).pathname);
+
+test("a program for 0.4.0", async (t) => {
+  // The route for reports has no replay, so each request starts its handler.
+  const createReport = async (client) => (await client.fetch(`${site}/reports`, post)).status;
+  for (const [name, handler, status] of [
+    ["a slow report starts once", after(30 * second, json(201, {})), 201],
+    ["a report that outlasts the gateway starts once", after(60 * second, gatewayError(504)), 504],
+  ]) {
+    await t.test(name, async (t) => {
+      const { value, requests } = await simulate(t, [handler], createReport, {});
+      assert.deepEqual([value, requests.length], [status, 1]);
+    });
+  }
+
+  await t.test("the list of reports loads during a deploy", async (t) => {
+    const list = async (client) => (await client.fetch(`${site}/reports`)).json();
+    assert.deepEqual((await simulate(t, [gatewayError(502), json(200, ["May"])], list, {})).value, ["May"]);
+  });
+
+  await t.test("a chat reads one event from each chunk, reconnects and stops", async (t) => {
+    const steps = [stalls(word(1)), stalls(word(2)), json(200, { stopped: true })];
+    const { value, requests } = await simulate(t, steps, async (client) => {
+      const reader = (await client.fetch(`${site}/messages`, post)).body.getReader();
+      const next = async () => new TextDecoder().decode((await reader.read()).value);
+      return [await next(), await next(), await client.stop()];
+    });
+    assert.deepEqual(value, [word(1), word(2), true]);
+    assert.deepEqual(routes(requests), ["/messages", "/stream", "/stop"]);
+  });
+});
+
+test("a program for 0.5.0", async (t) => {
+  await t.test("a chat loses no message in a deploy", async (t) => {
+    const statuses = [];
+    const steps = [gatewayError(502), silent, whole(word(1)), gatewayError(502), whole(word(2) + done)];
+    const ask = async (client) => {
+      const words = [];
+      for await (const { data } of reqlock.events(await client.fetch(`${site}/messages`, post))) words.push(data);
+      return words;
+    };
+    const { value, requests } = await simulate(t, steps, ask, { ...chat, onStatus: (status) => statuses.push(status) });
+    assert.deepEqual(value, ["word1", "word2", "[DONE]"]);
+    assert.deepEqual(routes(requests), ["/messages", "/messages", "/messages", "/stream", "/stream"]);
+    assert.equal(new Set(requests.slice(0, 3).map(({ key }) => key)).size, 1);
+    assert.deepEqual(statuses, ["retrying", "connected", "retrying", "connected"]);
+  });
+
+  await t.test("a form pays once, however often the user clicks after a gateway error", async (t) => {
+    const clickUntilPaid = async (client) => {
+      for (;;) {
+        const result = await client.fetch(`${site}/pay`, post).then(reqlock.check).then(() => "paid", ({ code }) => code);
+        if (result !== "bad_response") return result;
+      }
+    };
+    const { value, requests } = await simulate(t, [...Array(7).fill(gatewayError(502)), json(201, {})], clickUntilPaid, {});
+    assert.deepEqual([value, new Set(requests.map(({ key }) => key)).size], ["paid", 1]);
+  });
+});
