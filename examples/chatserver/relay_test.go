@@ -94,6 +94,7 @@ func TestUpstreamErrors(t *testing.T) {
 		want       int
 		code, text string
 	}{
+		{"a gateway's timeout", 504, `{"error":{"message":"m","code":"timeout"}}`, 504, "timeout", `"message":"m"`},
 		{"OpenAI's format", 429, `{"error":{"message":"m","type":"insufficient_quota","param":null,"code":"insufficient_quota"}}`, 429, "insufficient_quota", `"message":"m"`},
 		{"HTML page of a proxy", 502, `<h1>Bad Gateway</h1>`, 502, "upstream_failed", "502 Bad Gateway"},
 		{"error is a string", 400, `{"error":"no"}`, 400, "upstream_failed", "400 Bad Request"},
@@ -116,6 +117,9 @@ func TestUpstreamErrors(t *testing.T) {
 			assert.Contains(t, c.body, tt.text)
 			assert.NotContains(t, c.body, "sk-ou")
 			assert.Equal(t, "3", c.header.Get("Retry-After"))
+			if c.status > http.StatusInternalServerError {
+				assert.Equal(t, "false", c.header.Get("X-Should-Retry"), "the model may have run")
+			}
 			assert.Equal(t, 1, calls)
 		})
 	}
@@ -141,6 +145,7 @@ func TestUpstreamUnreachable(t *testing.T) {
 		assert.Equal(t, http.StatusBadGateway, c.status)
 		requireError(t, c.body, "server_error", "upstream_unreachable")
 		assert.NotContains(t, c.body, up.Addr())
+		assert.Empty(t, c.header.Get("X-Should-Retry"), "a request that was never sent can be repeated")
 	}
 }
 
@@ -155,6 +160,7 @@ func TestTruncatedResponseIsAnError(t *testing.T) {
 	c := call{user: "alice"}.send(t, base)
 	assert.Equal(t, http.StatusBadGateway, c.status)
 	requireError(t, c.body, "server_error", "upstream_unreachable")
+	assert.Equal(t, "false", c.header.Get("X-Should-Retry"), "the model has run")
 }
 
 const (

@@ -5,11 +5,23 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"slices"
 
 	"github.com/tidwall/gjson"
 
 	"github.com/reqlock/reqlock/examples/chatserver/chatapi"
 )
+
+// gatewayErrors are the statuses after which the model may have run.
+var gatewayErrors = []int{502, 504, 520, 521, 522, 523, 524}
+
+// forbidRetry keeps the browser client and OpenAI's SDKs from repeating a request that the provider
+// may have charged for. An X-Should-Retry from the upstream takes precedence.
+func forbidRetry(w http.ResponseWriter, r *http.Request) {
+	if r.Method == http.MethodPost && w.Header().Get("X-Should-Retry") == "" {
+		w.Header().Set("X-Should-Retry", "false")
+	}
+}
 
 // writeNetworkError responds when no complete upstream response has arrived.
 func writeNetworkError(w http.ResponseWriter, r *http.Request, err error) {
@@ -18,6 +30,11 @@ func writeNetworkError(w http.ResponseWriter, r *http.Request, err error) {
 		return
 	}
 	slog.Error("upstream request failed", "err", err)
+	var op *net.OpError
+	neverSent := errors.As(err, &op) && op.Op == "dial"
+	if !neverSent {
+		forbidRetry(w, r)
+	}
 	var timeout net.Error
 	if errors.As(err, &timeout) && timeout.Timeout() {
 		chatapi.WriteError(w, &chatapi.Error{Status: http.StatusGatewayTimeout, Message: "The upstream did not respond in time.", Code: "upstream_timeout"})
@@ -29,15 +46,18 @@ func writeNetworkError(w http.ResponseWriter, r *http.Request, err error) {
 // relayError forwards an error in OpenAI's format. It replaces any other body,
 // such as a proxy's HTML page, because the client's SDK could not read it.
 func relayError(w http.ResponseWriter, resp *http.Response, body []byte) {
+	status := resp.StatusCode
+	if status < 400 {
+		status = http.StatusBadGateway
+	}
+	if slices.Contains(gatewayErrors, status) {
+		forbidRetry(w, resp.Request)
+	}
 	if gjson.ValidBytes(body) && gjson.GetBytes(body, "error").IsObject() {
 		chatapi.WriteBody(w, resp.StatusCode, body)
 		return
 	}
 	slog.Error("upstream response is not in OpenAI's format; check -upstream", "url", resp.Request.URL, "status", resp.Status)
-	status := resp.StatusCode
-	if status < 400 {
-		status = http.StatusBadGateway
-	}
 	chatapi.WriteError(w, &chatapi.Error{Status: status, Message: "The upstream failed with " + resp.Status + ".", Code: "upstream_failed"})
 }
 
