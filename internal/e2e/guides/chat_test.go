@@ -41,6 +41,14 @@ func TestChatGuide(t *testing.T) {
 		assert.Regexp(t, `"role":"user".*"text":"one two three four five six ","role":"assistant"}]$`, bodyOf(t, b.send(t, "ann", "GET /chats/click/messages", "")))
 		assert.Equal(t, "[]", bodyOf(t, b.send(t, "bob", "GET /chats/click/messages", "")))
 	})
+	t.Run("a resend of an answered message changes nothing", func(t *testing.T) {
+		const question = `{"id":"1","text":"one"}`
+		bodyOf(t, a.send(t, "ann", "POST /chats/resend/messages", question))
+		bodyOf(t, a.send(t, "ann", "POST /chats/resend/messages", `{"id":"2","text":"two"}`))
+		history := bodyOf(t, a.send(t, "ann", "GET /chats/resend/messages", ""))
+		assert.Contains(t, bodyOf(t, b.send(t, "ann", "POST /chats/resend/messages", question)), "stream_gone")
+		assert.Equal(t, history, bodyOf(t, a.send(t, "ann", "GET /chats/resend/messages", "")))
+	})
 	t.Run("a Stop does not reach another kind of key", func(t *testing.T) {
 		locks := sitetest.OpenLocks(t, srv)
 		pay := httplock.New(locks, keyfuncs.Join(keyfuncs.Const("ann"), keyfuncs.Const("7")))(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {

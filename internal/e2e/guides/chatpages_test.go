@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/chromedp/chromedp"
 	"github.com/gin-contrib/cors"
@@ -167,6 +168,34 @@ var scenarios = map[string]scenario{
 		b.endsWith("hi", "one")
 		b.hasText("#text", "")
 	},
+	"a model's error is not repeated, and a resend gets an answer": func(t *testing.T, s *site, b tab) {
+		sendToFailingModel(s, b)
+		assert.EqualValues(t, 1, s.posts.Load(), "the client has repeated the message")
+		b.doubleClick("#send")
+		call := s.nextCall()
+		assert.Equal(t, `["hi"]`, call.prompt)
+		call.finish("one")
+		b.endsWith("hi", "one")
+	},
+	"a resend keeps the later messages of another tab": func(t *testing.T, s *site, b tab) {
+		sendToFailingModel(s, b)
+		second := s.open("1")
+		second.say("later")
+		s.nextCall().finish("one")
+		second.endsWith("hi", "later", "one")
+		b.doubleClick("#send")
+		s.nextCall().finish("two")
+		b.endsWith("later", "one", "hi", "two")
+	},
+	"a resend shows the answer that a duplicated tab has received": func(t *testing.T, s *site, b tab) {
+		sendToFailingModel(s, b)
+		b.run(`fetch("/chats/1/messages", { method: "POST", headers: { Authorization: "Bearer ann-token" }, body: Object.values(sessionStorage)[0] })`)
+		s.nextCall().finish("one")
+		s.untilKeysHeld(0)
+		b.doubleClick("#send")
+		b.endsWith("hi", "one")
+		b.hasText("#text", "")
+	},
 	"three minutes offline during an answer": func(t *testing.T, s *site, b tab) {
 		call := begin(s, b)
 		b.enter("a draft")
@@ -220,6 +249,18 @@ var scenarios = map[string]scenario{
 }
 
 const notSent = "Your message was not sent. Please send it again."
+
+// sendToFailingModel sends "hi", which the model rejects. Afterwards the model works again.
+func sendToFailingModel(s *site, b tab) {
+	s.t.Helper()
+	s.modelStatus.Store(http.StatusBadRequest)
+	b.say("hi")
+	b.hasText("#error", "the model is unavailable")
+	b.hasText("#text", "hi")
+	s.nextCall()
+	require.Empty(s.t, s.calls, "the model was called again")
+	s.modelStatus.Store(0)
+}
 
 // stayOffline drops all new requests, calls begin, and waits until the page has paused for three minutes.
 func stayOffline(s *site, b tab, begin func()) {
@@ -300,6 +341,49 @@ func TestUseChatRegeneratesEditsStopsAndCallsTools(t *testing.T) {
 	b.shows("weather?", "It is sunny.")
 	b.until(`chat.status === "ready"`)
 	assert.EqualValues(t, 2, runs.Load())
+}
+
+func TestConversationUsesItsLatestHeaders(t *testing.T) {
+	chromium.Parallel(t)
+	s := startSite(t, "/usechat", bundleUseChat(t))
+	b := s.open("1")
+	b.until(ready)
+	b.run(`render({ Authorization: "Bearer expired" })`)
+	b.say("hi")
+	b.hasText("#error", "please log in")
+	b.run(`render(async () => ({ Authorization: "Bearer ann-token" }))`)
+	b.doubleClick("#send")
+	s.nextCall().finish("one")
+	b.endsWith("hi", "one")
+}
+
+func TestConversationDisconnectsWhenItUnmounts(t *testing.T) {
+	chromium.Parallel(t)
+	s := startSite(t, "/usechat", bundleUseChat(t))
+	b := s.open("1")
+	unmount := func() {
+		t.Helper()
+		b.run(`unmount()`)
+		// A longer wait would also accept the client's reconnect after 30 seconds of silence.
+		require.Eventually(t, func() bool { return s.serving.Load() == 0 }, 20*time.Second, 10*time.Millisecond)
+	}
+	const mount = `render({ Authorization: "Bearer ann-token" })`
+
+	call := begin(s, b)
+	unmount() // during the answer to its own message
+	b.run(mount)
+	call.words <- "two "
+	b.shows("hi", "one two ")
+	unmount() // during a resumed answer
+
+	s.routes.HandleFunc("GET /chats/1/messages", func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() })
+	b.run(mount)
+	s.until(func() bool { return s.serving.Load() == 1 })
+	unmount() // while the history loads
+
+	call.finish("three")
+	s.untilKeysHeld(0)
+	assert.Contains(t, bodyOf(t, s.pods[0].send(t, "ann", "GET /chats/1/messages", "")), "one two three", "a disconnect must not stop the answer")
 }
 
 // The CORS settings are those of the client's README.

@@ -43,10 +43,13 @@ type site struct {
 	pods  [2]pod
 	calls chan modelCall
 
+	modelStatus atomic.Int32 // error status with which the model responds, or 0
+
 	proxy          *httptest.Server
 	routes         *http.ServeMux
 	moves          atomic.Int32 // selects the pod
 	posts, streams atomic.Int32 // requests to the message and stream routes
+	serving        atomic.Int32 // requests that the proxy is serving
 	offline        atomic.Bool
 	noPods         atomic.Bool            // whether the proxy responds with its error page
 	cutAfter       atomic.Pointer[string] // bytes after which the proxy aborts one response
@@ -96,6 +99,8 @@ func startSite(t *testing.T, path string, bundle []byte) *site {
 		case r.Method == http.MethodPost:
 			s.posts.Add(1)
 		}
+		s.serving.Add(1)
+		defer s.serving.Add(-1)
 		s.routes.ServeHTTP(w, r)
 	}))
 	s.page = s.proxy.URL + path
@@ -115,7 +120,12 @@ func serve(t *testing.T, h http.Handler) *httptest.Server {
 func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
 	call, tokens := modelCall{gjson.GetBytes(body, "messages.#.content").Raw, make(chan string, 8)}, 1
+	status := int(s.modelStatus.Load())
 	s.calls <- call
+	if status != 0 {
+		http.Error(w, `{"error":{"message":"the prompt is invalid"}}`, status)
+		return
+	}
 	w.Header().Set("Content-Type", "text/event-stream")
 	for {
 		select {

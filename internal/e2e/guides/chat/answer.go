@@ -17,7 +17,7 @@ import (
 )
 
 type service struct {
-	history history
+	history redisHistory
 	model   openai.Client
 }
 
@@ -29,8 +29,16 @@ func (s *service) answer(c *gin.Context) {
 		return
 	}
 	messages, err := s.history.load(ctx, chatName(c))
-	if i := slices.IndexFunc(messages, func(m message) bool { return m.ID == question.ID }); i >= 0 {
-		messages = messages[:i] // The user has edited this message, or wants another answer.
+	switch i := slices.IndexFunc(messages, func(m message) bool { return m.ID == question.ID }); {
+	case i < 0:
+	case question.Replace:
+		messages = messages[:i]
+	case i+1 < len(messages) && messages[i+1].Role == "assistant":
+		// After this code, the page loads the history.
+		c.JSON(http.StatusGone, gin.H{"error": gin.H{"code": "stream_gone", "message": "this message is already answered"}})
+		return
+	default:
+		messages = slices.Delete(messages, i, i+1) // An unanswered question moves to the end.
 	}
 	messages = append(messages, message{ID: question.ID, Role: "user", Text: question.Text})
 	if err == nil {
@@ -45,7 +53,7 @@ func (s *service) answer(c *gin.Context) {
 	defer stream.Close()
 	if err := stream.Err(); err != nil {
 		// If the cause is a Stop or the budget, the guard replaces this response.
-		fail(c, http.StatusBadGateway, "the model is unavailable", err)
+		fail(c, http.StatusInternalServerError, "the model is unavailable", err)
 		return
 	}
 	c.Header("X-Vercel-AI-UI-Message-Stream", "v1")

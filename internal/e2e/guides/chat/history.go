@@ -16,11 +16,8 @@ type message struct {
 	Text string `json:"text" binding:"required,max=10000"`
 	Role string `json:"role"`
 	Note string `json:"note,omitempty"` // reason why an answer is incomplete
-}
 
-type history interface {
-	load(ctx context.Context, chat string) ([]message, error)
-	save(ctx context.Context, chat string, messages []message) error
+	Replace bool `json:"replace,omitempty"` // whether a request edits or regenerates
 }
 
 // redisHistory keeps the last 100 messages of each chat. Replace it with your database.

@@ -7,7 +7,12 @@ export function Conversation({ id, headers }) {
   const [busy, setBusy] = useState(true);
   const [notice, setNotice] = useState("");
   const [status, onStatus] = useState("connected");
-  const [{ chat, stop, load }] = useState(() => openChat(id, { headers, onStatus, onHistory }));
+  const latest = useRef(headers); // A token can change between renders.
+  useEffect(() => {
+    latest.current = headers;
+  });
+  const getHeaders = () => (typeof latest.current === "function" ? latest.current() : latest.current);
+  const [{ chat, connect, stop, load }] = useState(() => openChat(id, { headers: getHeaders, onStatus, onHistory }));
   const { messages } = useChat({ chat });
 
   // A question stays in the field, also after a reload, until the history has it.
@@ -24,6 +29,7 @@ export function Conversation({ id, headers }) {
     setBusy(true);
     setNotice("");
     const error = await request.then(() => chat.error, (error) => error);
+    if (error?.name === "AbortError") return;
     if (error?.code === "network" || error?.code === "stream_gone") return show(load());
     if (error) {
       const texts = { interrupted: "Stopped.", insufficient_quota: error.message, bad_response: error.message };
@@ -43,13 +49,12 @@ export function Conversation({ id, headers }) {
     show(chat.sendMessage({ id: question.id, parts: [{ type: "text", text }] }));
   }
 
-  const loaded = useRef(false); // StrictMode runs an effect twice.
   useEffect(() => {
-    if (loaded.current) return;
-    loaded.current = true;
+    const disconnect = connect();
     setText(unsent()?.text ?? "");
     show(load());
-  });
+    return disconnect;
+  }, []);
 
   const onStop = () => stop().then(() => setNotice("Stopped."), () => setNotice("The answer could not be stopped."));
   return (

@@ -2,6 +2,7 @@
 import { Chat, useChat } from "@ai-sdk/react";
 import { DefaultChatTransport, lastAssistantMessageIsCompleteWithToolCalls } from "ai";
 import { StrictMode } from "react";
+import { flushSync } from "react-dom";
 import { createRoot } from "react-dom/client";
 import { createClient } from "reqlock";
 import { Conversation } from "./Conversation.jsx";
@@ -31,5 +32,9 @@ const id = new URLSearchParams(location.search).get("chat");
 const headers = { Authorization: "Bearer ann-token" };
 if (id === "script") Object.assign(window, openChat(id, { headers }));
 if (id === "tools") Object.assign(window, openToolChat());
-const page = window.chat ? <Transcript /> : <Conversation id={id} headers={headers} />;
-createRoot(document.getElementById("root")).render(<StrictMode>{page}</StrictMode>);
+
+const root = createRoot(document.getElementById("root"));
+const show = (page) => flushSync(() => root.render(<StrictMode>{page}</StrictMode>));
+window.render = (headers) => show(window.chat ? <Transcript /> : <Conversation id={id} headers={headers} />);
+window.unmount = () => show(null);
+window.render(headers);

@@ -10,7 +10,9 @@ export function openChat(id, { headers, onStatus, onHistory }) {
   const client = createClient({ streamURL: `${api}/stream`, stopURL: `${api}/stop`, headers, onStatus });
   const transport = new DefaultChatTransport({
     api: `${api}/messages`,
-    prepareSendMessagesRequest: ({ messages }) => ({ body: { id: messages.at(-1).id, text: textOf(messages.at(-1)) } }),
+    prepareSendMessagesRequest: ({ messages, messageId, trigger }) => ({
+      body: { id: messages.at(-1).id, text: textOf(messages.at(-1)), replace: Boolean(messageId) || trigger === "regenerate-message" },
+    }),
     prepareReconnectToStreamRequest: () => ({ api: `${api}/stream` }),
     async fetch(url, init) {
       const response = await client.fetch(url, init).then(check);
@@ -19,12 +21,22 @@ export function openChat(id, { headers, onStatus, onHistory }) {
     },
   });
   const chat = new Chat({ id, transport });
+  let connection = new AbortController();
+
+  // connect returns a function that disconnects. The answer continues on the server.
+  function connect() {
+    connection = new AbortController();
+    connection.signal.onabort = chat.stop;
+    return () => connection.abort();
+  }
 
   async function loadHistory() {
-    const messages = await (await client.fetch(`${api}/messages`).then(check)).json();
+    const { signal } = connection;
+    const messages = await (await client.fetch(`${api}/messages`, { signal }).then(check)).json();
+    signal.throwIfAborted();
     chat.messages = messages.map(({ id, role, text, note = "" }) => ({ id, role, parts: [{ type: "text", text: text + note }] }));
     onHistory?.(messages);
   }
   const stop = () => Promise.all([chat.stop(), client.stop()]); // chat.stop alone would only disconnect.
-  return { chat, stop, load: () => loadHistory().then(() => chat.resumeStream()) };
+  return { chat, connect, stop, load: () => loadHistory().then(() => chat.resumeStream()) };
 }
