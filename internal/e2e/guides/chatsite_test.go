@@ -206,14 +206,15 @@ func (b *cuttingBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// bundleUseChat builds the React page around the guide's chat.js.
+// bundleUseChat builds the React page around the guide's chat.js. Without --minify, esbuild selects React's
+// development build, in which StrictMode runs each effect twice. The banner silences React's hint about its tools.
 func bundleUseChat(t *testing.T) []byte {
 	const dir = "testdata/usechat"
 	if _, err := os.Stat(dir + "/node_modules"); err != nil {
 		testkit.Missing(t, "the npm packages are not installed: run npm ci in internal/e2e/guides/"+dir)
 	}
-	cmd := exec.Command("node_modules/.bin/esbuild", "app.jsx", "--bundle", "--minify", "--format=esm", "--jsx=automatic",
-		"--alias:reqlock=../../../../../browser/reqlock.js")
+	cmd := exec.Command("node_modules/.bin/esbuild", "app.jsx", "--bundle", "--format=esm", "--jsx=automatic",
+		"--alias:reqlock=../../../../../browser/reqlock.js", "--banner:js=window.__REACT_DEVTOOLS_GLOBAL_HOOK__ = { isDisabled: true };")
 	cmd.Dir, cmd.Stderr = dir, t.Output()
 	bundle, err := cmd.Output()
 	require.NoError(t, err)
