@@ -110,6 +110,7 @@ func (s *simulation) roundTrip(c sender, req *http.Request, resp *response) {
 	p := s.pod(c.pod)
 	name := fmt.Sprintf("%s: %s %s on %v", c.id, req.Method, req.URL.RequestURI(), p)
 	s.locked(func() { s.logf("%s, timeout %v", name, c.timeout) })
+	start := time.Now()
 	received, err := p.client.Do(req.WithContext(ctx))
 	if err == nil {
 		defer received.Body.Close()
@@ -118,6 +119,9 @@ func (s *simulation) roundTrip(c sender, req *http.Request, resp *response) {
 	resp.cleanEnd = err == nil
 	s.locked(func() {
 		s.logf("%s receives %+v, error %v", name, *resp, err)
+		if resp.reason == "unavailable" {
+			s.checkOutage(c.message, p, start)
+		}
 		switch {
 		case !errors.Is(err, context.DeadlineExceeded):
 		case c.leaveAfter > 0:

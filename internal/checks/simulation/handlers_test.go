@@ -57,7 +57,9 @@ func (s *simulation) consume(w http.ResponseWriter, r *http.Request, jobs *once.
 		body.Error.Code = "outcome_unknown"
 	case errors.Is(err, once.ErrInProgress):
 		body.Error.Code = "in_progress"
-	case errors.Is(err, lock.ErrUnavailable), errors.Is(err, lock.ErrLost), r.Context().Err() != nil:
+	case errors.Is(err, lock.ErrLost), r.Context().Err() != nil:
+		body.Error.Code = "lost"
+	case errors.Is(err, lock.ErrUnavailable):
 		body.Error.Code = "unavailable"
 	default:
 		body.Error.Code = err.Error()

@@ -31,6 +31,16 @@ func (s *simulation) checkResponse(m *message, resp response) {
 	}
 }
 
+// checkOutage checks that a fault explains the reason "unavailable" of a request that was sent to p.
+// A follower also gets the denial of its leader on another pod. The caller holds the mutex.
+func (s *simulation) checkOutage(m *message, p *pod, sent time.Time) {
+	disturbed := func(p *pod) bool { return p.disturbed(sent.Add(-ttl), time.Now()) }
+	disturbedLeader := func(v *visit) bool { return v.messageID == m.id && disturbed(v.pod) }
+	if !disturbed(p) && !slices.ContainsFunc(s.visits, disturbedLeader) {
+		s.violation("%v has rejected %s as unavailable without a fault", p, m.id)
+	}
+}
+
 // checkRecords retries the messages whose handlers have finished, and expects their results. It also
 // retries the messages whose handlers have never run, because a claim must not block them.
 func (s *simulation) checkRecords() {
