@@ -228,6 +228,26 @@ func TestLostReservationsCostNothing(t *testing.T) {
 	}
 }
 
+func TestLateCopyOfARepeatedReservationCostsNothing(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link, account := bubble.NewStore(t, bubble.Single).NewLink(), quota.Account{Subject: "u"}
+		b, limits := newBudget(openLinked(t, link)), plans["budget"]
+		warm, err := b.Reserve(t.Context(), "u", limits, 1) // opens the connection, and loads the script
+		require.NoError(t, err)
+		require.NoError(t, warm.Settle(t.Context(), 1))
+
+		time.Sleep(time.Second)
+		link.SilenceOpen()
+		r, err := b.Reserve(t.Context(), "u", limits, 100)
+		require.NoError(t, err, "the second attempt uses a new connection")
+		require.NoError(t, r.Settle(t.Context(), 7))
+		link.Resume()
+		time.Sleep(time.Second)
+		require.Equal(t, 8, used(t, b, account, limits[0]))
+		require.Zero(t, used(t, b, account, limits[1]))
+	})
+}
+
 func TestAllScopesAreSettledAfterAnOutage(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		link := bubble.NewStore(t, bubble.Single).NewLink()

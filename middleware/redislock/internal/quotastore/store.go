@@ -12,6 +12,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"strconv"
+	"sync"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/guard"
@@ -40,13 +41,17 @@ type store struct {
 	pending   *pending.Queue
 	problems  *degrade.Reporter // for reservations outside a guard
 	suffix    string            // end of the key of a subject's hash
+
+	// inTransit is the set of reservation IDs for which an attempt without a reply may still arrive.
+	// Without a tombstone, that attempt would make the reservation again after its settlement.
+	inTransit *sync.Map
 }
 
 const quotaSuffix, costSuffix = ":quota", ":cost"
 
 // New returns a store on the router's servers. failed repeats the settlements that fail.
 func New(router *route.Router, failed *pending.Queue) reservations.ScopedStore {
-	return store{func(string) *route.Router { return router }, failed, &degrade.Reporter{Observer: router.Env.Observe}, quotaSuffix}
+	return store{func(string) *route.Router { return router }, failed, &degrade.Reporter{Observer: router.Env.Observe}, quotaSuffix, new(sync.Map)}
 }
 
 // NewQuorum returns a store that assigns each subject to one member by rendezvous
@@ -69,7 +74,7 @@ func NewQuorum(q *route.Quorum, failed *pending.Queue) reservations.ScopedStore 
 			}
 		}
 		return best
-	}, failed, &degrade.Reporter{Observer: q.Env.Observe}, quotaSuffix}
+	}, failed, &degrade.Reporter{Observer: q.Env.Observe}, quotaSuffix, new(sync.Map)}
 }
 
 func (s store) In(ns reservations.Namespace) reservations.ScopedStore {
@@ -97,11 +102,11 @@ func (s store) Look(ctx context.Context, subject string, r reservations.Reservat
 }
 
 func (s store) Settle(ctx context.Context, subject, id string, tokens int64) error {
-	return s.settle(ctx, subject, command(settleScript, id, tokens))
+	return s.settle(ctx, subject, s.settleCommand(id, tokens))
 }
 
 func (s store) Cancel(ctx context.Context, subject, id string) error {
-	return s.settle(ctx, subject, cancelCommand(id))
+	return s.settle(ctx, subject, s.settleCommand(id, cancelled))
 }
 
 func (s store) Renew(ctx context.Context, subject, id string, ttl time.Duration) error {
@@ -123,14 +128,21 @@ func (s store) reserve(ctx context.Context, op node.Op, subject string, r reserv
 	if err == nil {
 		reply, err = parseReply(c.Reply, len(r.Limits))
 	}
-	if op == node.OpReserve && c.Uncertain && (err != nil || reply.Denied >= 0) {
-		// An attempt that got no reply may still make the reservation.
-		c.Server.CleanUp(c.Key, node.StoreCleanupTime, cancelCommand(r.ID))
+	if op == node.OpReserve && c.Uncertain { // an attempt that got no reply may still make the reservation
+		s.noteInTransit(subject, r.ID)
+		if err != nil || reply.Denied >= 0 {
+			c.Server.CleanUp(c.Key, node.StoreCleanupTime, s.settleCommand(r.ID, cancelled))
+		}
 	}
 	if c.RefusedPermanently() {
 		err = fmt.Errorf("%w: %w", reservations.ErrRefused, err)
 	}
 	return reply, err
+}
+
+func (s store) noteInTransit(subject, id string) {
+	s.inTransit.Store(id, nil)
+	time.AfterFunc(s.routerFor(subject).Env.Timeouts.Transit, func() { s.inTransit.Delete(id) })
 }
 
 var chargeLost = degrade.Problem{
@@ -184,7 +196,15 @@ func command(script *wire.Script, args ...any) node.BuildFunc {
 	}
 }
 
-func cancelCommand(id string) node.BuildFunc { return command(settleScript, id, "") }
+// cancelled replaces the number of tokens to cancel a reservation.
+const cancelled = ""
+
+func (s store) settleCommand(id string, tokens any) node.BuildFunc {
+	if _, ok := s.inTransit.Load(id); ok {
+		return command(settleScript, id, tokens, true)
+	}
+	return command(settleScript, id, tokens)
+}
 
 // encodeWindow returns a limit's window argument for reserve.lua.
 func encodeWindow(limit reservations.Limit) any {

@@ -4,8 +4,8 @@
 -- KEYS[1]  quota  hash with three kinds of fields:
 --            <limit name> -> "<window start> <spent> <previous start> <previous spent>"
 --            =<ID>        -> "<tokens>", then " <kind> <limit name> <window start>" for each
---                            charged limit; or "x" if it was cancelled before it was made,
---                            or if the ID belongs to an adjustment
+--                            charged limit; or "x" if it has ended while a reserve command may
+--                            still arrive, or if the ID belongs to an adjustment
 --            ~<limit name> -> "<second>:<window start> <settled tokens>", a cache for denials
 -- KEYS[2]  held   zset: reservation ID -> expiry time
 -- ARGV[1]  current time, or "" for the server's time

@@ -2,26 +2,32 @@
 --
 -- KEYS, ARGV[1..2]  see reservation.lua
 -- ARGV[3]  tokens to charge instead of the reserved amount, or "" to cancel
+-- ARGV[4]  "1" if a copy of the reserve command may still arrive
 --
 -- Replies 1, or 0 if the reservation does not exist.
 
 -- include reservation.lua
 
+-- leave_tombstone makes a delayed reserve command do nothing.
+local function leave_tombstone()
+  call('ZADD', KEYS[2], format('%d', now - retention + tombstone_life), id)
+  call('HSET', KEYS[1], field, 'x')
+  -- The zset must live as long as the hash.
+  local left = call('PTTL', KEYS[1])
+  if left < retention then
+    left = retention
+    call('PEXPIRE', KEYS[1], left)
+  end
+  if call('PTTL', KEYS[2]) < left then
+    call('PEXPIRE', KEYS[2], format('%d', left))
+  end
+end
+
 local expires = call('ZSCORE', KEYS[2], id)
 local record = call('HGET', KEYS[1], field)
 if not expires or tonumber(expires) <= now - retention or record == 'x' then
-  if ARGV[3] == '' then -- a delayed reserve may still arrive, so leave a short-lived tombstone
-    call('ZADD', KEYS[2], format('%d', now - retention + tombstone_life), id)
-    call('HSET', KEYS[1], field, 'x')
-    -- The zset must live as long as the hash.
-    local left = call('PTTL', KEYS[1])
-    if left < retention then
-      left = retention
-      call('PEXPIRE', KEYS[1], left)
-    end
-    if call('PTTL', KEYS[2]) < left then
-      call('PEXPIRE', KEYS[2], format('%d', left))
-    end
+  if ARGV[3] == '' then
+    leave_tombstone()
   end
   return 0
 end
@@ -30,6 +36,9 @@ if not record then
   return 1
 end
 call('HDEL', KEYS[1], field)
+if ARGV[4] == '1' then
+  leave_tombstone()
+end
 
 local tokens = tonumber(ARGV[3])
 local delta = {t = (tokens or 0) - tonumber(string.match(record, '%S+')), r = tokens and 0 or -1}
