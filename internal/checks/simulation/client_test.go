@@ -119,7 +119,7 @@ func (s *simulation) roundTrip(c sender, req *http.Request, resp *response) {
 	resp.cleanEnd = err == nil
 	s.locked(func() {
 		s.logf("%s receives %+v, error %v", name, *resp, err)
-		if resp.reason == "unavailable" {
+		if resp.reason == "unavailable" && c.timeout == 0 { // an outer deadline can have the same reason
 			s.checkOutage(c.message, p, start)
 		}
 		switch {

@@ -98,7 +98,10 @@ func (s *simulation) work(ctx context.Context, m *message, emit func(event strin
 	defer close(ended)
 	defer func() { s.endRun(r, finished) }()
 	if reservation, ok := quota.From(ctx); ok {
-		defer func() { _ = reservation.Settle(ctx, 1) }() // a failure is repeated in the background
+		defer func() {
+			s.locked(func() { r.settling = true })
+			_ = reservation.Settle(ctx, 1) // a failure is repeated in the background
+		}()
 	}
 
 	if m.uncancellable {

@@ -33,6 +33,7 @@ type run struct {
 
 	started, ended time.Time // ended is zero while the handler runs
 	cancelled      time.Time // the end of ctx, which can follow the end of the handler
+	settling       bool      // whether the handler has begun to end its reservation
 	finished       bool      // whether the handler has done all its work
 	cause          error     // the cause of ctx when the handler returned
 }

@@ -46,7 +46,7 @@ func (s *simulation) checkCapacity(r *run) {
 		}
 		ofUser++
 		// A reservation stops counting if its pod cannot renew it.
-		if other.working() && time.Since(other.visit.arrived) < quota.TTL {
+		if other.working() && !other.settling && time.Since(other.visit.arrived) < quota.TTL {
 			concurrent++
 		}
 	}

@@ -69,7 +69,11 @@ const loadRounds = 10
 func (s *simulation) scheduleLoad(random *rand.Rand) (busy []moment) {
 	for burst, r := range slices.Repeat(routes, loadRounds) {
 		at, key := between(random, 0, duration), fmt.Sprint(r, random.IntN(3))
-		for range 1 + random.IntN(3) {
+		size := 1 + random.IntN(3)
+		if r == chatRoute { // enough to exceed the pool, and the concurrency limit of one user
+			size = 1 + random.IntN(poolSize+2)
+		}
+		for i := range size {
 			m := s.newMessage(r, key)
 			m.steps, m.stepTime = 1+random.IntN(4), between(random, time.Millisecond, 300*time.Millisecond)
 			if random.IntN(8) == 0 { // needs renewals
@@ -78,7 +82,7 @@ func (s *simulation) scheduleLoad(random *rand.Rand) (busy []moment) {
 			m.uncancellable = r != interruptRoute && random.IntN(4) == 0
 			if r == chatRoute {
 				m.steps += 2 // so that there is something to resume
-				m.key, m.user = fmt.Sprint(r, random.IntN(4)), users[burst%len(users)]
+				m.key, m.user = fmt.Sprint(r, random.IntN(6)), users[(burst+i/(concurrentRuns+1))%len(users)]
 			}
 			busy = append(busy, s.scheduleSenders(random, m, at+between(random, 0, 300*time.Millisecond))...)
 		}
@@ -116,7 +120,7 @@ func (s *simulation) scheduleSenders(random *rand.Rand, m *message, at time.Dura
 		s.after(start, func() { s.send(c) })
 		busy = append(busy, moment{start, c.pod}, moment{at + length, c.pod})
 	}
-	if m.route == chatRoute && random.IntN(5) == 0 {
+	if m.route == chatRoute && random.IntN(4) == 0 {
 		pod := random.IntN(podCount)
 		s.after(at+between(random, -length/2, length), func() { s.sendStop(m, pod) })
 	}

@@ -112,10 +112,12 @@ func (s *simulation) checkStop(r *run) {
 		s.violation("%v was interrupted without a Stop", r)
 	}
 	stopHasExpired := r.visit.arrived.Sub(m.stopSent) > time.Minute
-	if m.stopped.IsZero() || stopHasExpired || !p.alive() || p.disturbed(r.visit.arrived.Add(-ttl), r.ended) {
+	diedFirst := !p.alive() && !p.died.After(r.ended)
+	if m.stopped.IsZero() || stopHasExpired || diedFirst || p.disturbed(r.visit.arrived.Add(-ttl), r.ended) {
 		return
 	}
-	if r.started.After(m.stopped.Add(10*latency)) || (r.cause == nil && r.ended.Sub(m.stopped) > deliveryTime) {
+	cameFirst := m.stopped.Before(r.visit.arrived)
+	if cameFirst || (r.cancelled.Sub(m.stopped) > deliveryTime && r.ended.Sub(m.stopped) > deliveryTime) {
 		s.violation("%v has continued after its Stop", r)
 	}
 }
