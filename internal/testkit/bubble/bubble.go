@@ -50,6 +50,8 @@ func Test(t *testing.T, f func(t *testing.T)) {
 
 // emptyPools empties every sync.Pool, which takes two collections.
 func emptyPools() {
+	// runtime.GC spins until the other processors have swept, which takes long on a busy machine.
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	runtime.GC()
 	runtime.GC()
 }
