@@ -336,9 +336,6 @@ func tokenOf(c redistest.Call) string {
 	return c.Args[3+keys]
 }
 
-// pause sleeps for d.
-func pause(d time.Duration) { <-time.After(d) }
-
 // receive returns the next value from the channel, or fails the test after a timeout.
 func receive[T any](t *testing.T, from <-chan T) T {
 	t.Helper()

@@ -211,3 +211,6 @@ func TestOutageIsNotOverloadAfterALastReplyAndAPause(t *testing.T) {
 	require.NotErrorIs(t, err, lag.ErrOverloaded, "overload would not select the fallback")
 	b.proxy.BlackHole(false)
 }
+
+// pause sleeps for d.
+func pause(d time.Duration) { <-time.After(d) }

@@ -28,10 +28,15 @@ import (
 func TestConformance(t *testing.T) {
 	guardtest.ConformanceInBubbles(t, bubble.Test, func(t *testing.T) locktest.Fixture {
 		store := bubble.NewStore(t, bubble.Single)
-		link := store.NewLink() // without latency, because concurrent calls of Release wait for a mutex
+		link, peerLink := store.NewLink(), store.NewLink()
+		// Redis orders waiters by their arrival times, which are equal without latency.
+		if !strings.Contains(t.Name(), "concurrent_calls_of_Release") { // they wait for a mutex, which stops the clock
+			link.Delay(latency, latency)
+			peerLink.Delay(latency, latency)
+		}
 		return locktest.Fixture{
 			Locker: open(t, link.Client(), defaultTimeout),
-			Peer:   open(t, store.NewLink().Client(), defaultTimeout),
+			Peer:   open(t, peerLink.Client(), defaultTimeout),
 			Lose:   func(key string) { store.Servers[0].Del(lockKey(key)) },
 			Break:  link.Silence,
 			Heal:   link.Resume,
