@@ -13,7 +13,8 @@
 //
 //   - If all effects are in PostgreSQL, use [WithTransactions] and [Save].
 //   - If a second run is harmless, for example because the function passes [OperationID] to its
-//     provider, use [WithRepeatable].
+//     provider, use [WithRepeatable]. The provider must remember that ID for as long as the message
+//     can arrive again. Stripe can forget it after a day.
 //
 // If the store loses a record, or the record expires, the function runs again. See
 // https://github.com/reqlock/reqlock/blob/main/docs/reference/once.md.

@@ -2,11 +2,13 @@ package pglock_test
 
 import (
 	"context"
+	"errors"
 	"log"
 	"net/http"
 	"os"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/reqlock/reqlock/httplock"
@@ -17,9 +19,10 @@ import (
 )
 
 // This server commits each charge together with its response, so a retry with the same
-// Idempotency-Key never charges again. It needs a database in DATABASE_URL with this table:
+// Idempotency-Key gets that response. The unique order rejects a request with a new Idempotency-Key.
+// The server needs a database in DATABASE_URL with this table:
 //
-//	CREATE TABLE charges (id bigserial PRIMARY KEY, order_id text NOT NULL);
+//	CREATE TABLE charges (id bigserial PRIMARY KEY, order_id text NOT NULL UNIQUE);
 func Example() {
 	ctx := context.Background()
 	pool, err := pgxpool.New(ctx, os.Getenv("DATABASE_URL"))
@@ -47,7 +50,8 @@ func Example() {
 		}
 		defer tx.Rollback(ctx)
 		var id int64
-		if err := tx.QueryRow(ctx, "INSERT INTO charges (order_id) VALUES ($1) RETURNING id", order).Scan(&id); err != nil {
+		const insert = "INSERT INTO charges (order_id) VALUES ($1) ON CONFLICT DO NOTHING RETURNING id"
+		if err := tx.QueryRow(ctx, insert, order).Scan(&id); err != nil {
 			return saved, err
 		}
 		if saved, err = replay.SaveJSON(ctx, pglock.Tx(tx), http.StatusCreated, map[string]int64{"charge": id}); err != nil {
@@ -58,12 +62,15 @@ func Example() {
 	guard := httplock.New(locks, keyfuncs.PathValue("order"), middleware.WithReplay(recorder))
 	http.Handle("POST /orders/{order}/pay", guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		saved, err := charge(r.Context(), r.PathValue("order"))
-		if err != nil {
+		switch {
+		case errors.Is(err, pgx.ErrNoRows):
+			http.Error(w, "already paid", http.StatusGone)
+		case err != nil:
 			log.Print(err)
 			http.Error(w, "try again", http.StatusServiceUnavailable)
-			return
+		default:
+			saved.Send(w)
 		}
-		saved.Send(w)
 	})))
 	log.Print(http.ListenAndServe("localhost:8080", nil))
 }
