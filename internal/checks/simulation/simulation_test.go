@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"runtime/debug"
 	"sync"
 	"testing"
 	"time"
@@ -28,8 +27,7 @@ const (
 var seedFlag = flag.Uint64("seed", 1, "seed of the requests and the faults")
 
 func TestMain(m *testing.M) {
-	logging.Disable()       // go-redis logs each failed dial
-	debug.SetGCPercent(400) // miniredis allocates a Lua state for each script
+	logging.Disable() // go-redis logs each failed dial
 	os.Exit(m.Run())
 }
 
