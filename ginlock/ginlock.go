@@ -132,7 +132,7 @@ func (h *handlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		own := h.client.ResponseWriter
 		h.c.Writer = own
 		if _, held := lock.From(r.Context()); held {
-			h.stoppable = stoppableWriter{own, r.Context(), &h.late}
+			h.stoppable = stoppableWriter{ResponseWriter: own, ctx: r.Context(), late: &h.late}
 			h.c.Writer = &h.stoppable
 		}
 		h.c.Next()

@@ -11,6 +11,7 @@ import (
 
 	"github.com/gin-gonic/gin"
 
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 )
 
@@ -180,14 +181,22 @@ func (l *lateResponse) begin(w gin.ResponseWriter, status int) {
 // c.Stream ends, and a [respwriter.LateError] is discarded.
 type stoppableWriter struct {
 	gin.ResponseWriter
-	ctx  context.Context // the handlers' context, which is cancelled at the latest on release
-	late *lateResponse
+	ctx   context.Context // the handlers' context, which is cancelled at the latest on release
+	late  *lateResponse
+	burst lag.Burst
 }
 
 func (w *stoppableWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 func (w *stoppableWriter) discards() bool {
 	return !w.Written() && respwriter.LateError(w.ctx, w.Status(), w.Header())
+}
+
+// yield lets other goroutines run if the handlers write without a pause.
+func (w *stoppableWriter) yield() {
+	if w.Size() > 0 {
+		w.burst.Yield()
+	}
 }
 
 func (w *stoppableWriter) WriteHeader(status int) {
@@ -215,6 +224,7 @@ func (w *stoppableWriter) Write(p []byte) (int, error) {
 	if w.discards() {
 		return len(p), nil
 	}
+	w.yield()
 	w.late.begin(w, w.Status())
 	n, err := w.ResponseWriter.Write(p)
 	w.late.Wrote(p, err)
@@ -225,6 +235,7 @@ func (w *stoppableWriter) WriteString(s string) (int, error) {
 	if w.discards() {
 		return len(s), nil
 	}
+	w.yield()
 	w.late.begin(w, w.Status())
 	n, err := w.ResponseWriter.WriteString(s)
 	w.late.WroteString(s, err)

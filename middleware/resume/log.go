@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"sync/atomic"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
@@ -26,8 +25,6 @@ type Log struct {
 	placement
 	stopProvider
 	store runs.LogStore
-
-	streams atomic.Int64 // number of running handlers
 }
 
 type (

@@ -13,7 +13,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/modelapi"
@@ -43,7 +42,6 @@ type writer struct {
 	splitter sse.Splitter
 	ids      numbering
 	events   []byte // buffer for the events of one write
-	burst    lag.Burst
 }
 
 // Open implements [middleware.Resumer].
@@ -52,7 +50,6 @@ func (l *Log) Open(ctx context.Context, s middleware.Stream) (middleware.StreamL
 	if err != nil {
 		return nil, fmt.Errorf("resume: open the log: %w", err)
 	}
-	l.streams.Add(1)
 	return &writer{
 		ctx: ctx, tap: modelapi.TapFrom(ctx), appender: a,
 		splitter: sse.Splitter{KeepEmptyLines: true}, ids: l.newNumbering(a.id.Run, s.Request),
@@ -89,7 +86,6 @@ func (w *writer) commit(status int) {
 }
 
 func (w *writer) Write(p []byte) (int, error) {
-	w.burst.Yield(w.appender.log.streams.Load())
 	w.commit(http.StatusOK)
 	format := w.tap.Format()
 	if w.logging && format.Compressed { // Only the first bytes have shown the compression.
@@ -162,7 +158,6 @@ func (w *writer) Finish(cause error) {
 		return
 	}
 	w.finished = true
-	w.appender.log.streams.Add(-1)
 	w.out.RemoveHooks()
 	var rest []byte
 	if cause != nil {

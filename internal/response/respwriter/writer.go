@@ -13,6 +13,8 @@ import (
 	"net/http"
 	"sync/atomic"
 	"time"
+
+	"github.com/reqlock/reqlock/internal/base/lag"
 )
 
 // Hooks receive a handler's calls in place of the wrapped writer, including calls made
@@ -66,6 +68,7 @@ type Writer struct {
 
 	handler context.Context // context for [LateError], or nil
 	late    *LateSuccess    // nil for an ordinary response
+	burst   lag.Burst
 }
 
 // Wrap initializes w and returns the ResponseWriter for the handler. The result implements
@@ -111,6 +114,7 @@ func (w *Writer) Write(p []byte) (int, error) {
 	if w.discarding {
 		return len(p), nil
 	}
+	w.yield()
 	w.begin(http.StatusOK)
 	w.writing.Store(true)
 	n, err := w.hooks.Write(p)
@@ -123,6 +127,7 @@ func (w *Writer) WriteString(s string) (int, error) {
 	if w.discarding {
 		return len(s), nil
 	}
+	w.yield()
 	w.begin(http.StatusOK)
 	w.writing.Store(true)
 	n, err := w.hooks.WriteString(s)
@@ -138,6 +143,9 @@ func (w *Writer) ReadFrom(src io.Reader) (int64, error) {
 	w.begin(http.StatusOK)
 	if w.late != nil {
 		return w.copyLate(src)
+	}
+	if w.handler != nil && w.Header().Get("Content-Length") == "" { // with a length, net/http can use sendfile
+		src = w.burst.Reader(src)
 	}
 	w.writing.Store(true)
 	n, err := w.hooks.ReadFrom(src)
@@ -174,6 +182,14 @@ func (w *Writer) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 
 func (w *Writer) push(target string, opts *http.PushOptions) error {
 	return w.Unwrap().(http.Pusher).Push(target, opts)
+}
+
+// yield lets other goroutines run if a handler writes without a pause. In a chain of Writers, only
+// the handler's Writer yields.
+func (w *Writer) yield() {
+	if w.handler != nil && w.size > 0 {
+		w.burst.Yield()
+	}
 }
 
 func (w *Writer) wrote(n int) {
