@@ -62,9 +62,7 @@ func (f *fallbackLocker) acquire(ctx context.Context, key string, o lock.Options
 	deadline := time.Now().Add(o.Wait)
 	lease, err := acquirePrimary()
 	switch {
-	case errors.Is(err, lag.ErrOverloaded): // other processes still use the primary
-		return nil, err
-	case errors.Is(err, lock.ErrUnavailable) && ctx.Err() == nil && !worthWaiting(err, nextWait):
+	case lag.IsOutage(err) && ctx.Err() == nil && !worthWaiting(err, nextWait):
 		return f.acquireSecondary(ctx, key, o.WaitUntil(deadline), err)
 	case errors.Is(err, lock.ErrBusy), errors.Is(err, lock.ErrQueueFull):
 		f.primaryResponded(ctx)

@@ -160,8 +160,7 @@ func (req *request) waitForSlot() (err error) {
 		return ticket, err
 	})
 	hasFallback := g.fallback != nil || holder.guard.fallback != nil
-	inOutage := errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, lag.ErrOverloaded)
-	if inOutage && ctx.Err() == nil && hasFallback && g.slots.Fallback != nil {
+	if lag.IsOutage(err) && ctx.Err() == nil && hasFallback && g.slots.Fallback != nil {
 		g.problems.Report(ctx, slotsCountedLocally, err)
 		need.ticket, err = g.slots.Fallback.Acquire(ctx, *r)
 	}

@@ -351,7 +351,6 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 		l.releaseInBackground(claim)
 		return nil, l.unavailable(err)
 	}
-	l.witness.Replied()
 	ls := newLease(ctx, l, c, claim, fence)
 	if !ls.start(sent) {
 		ls.cancel(errClosed)

@@ -3,7 +3,6 @@ package lockcore
 import (
 	"context"
 	"errors"
-	"fmt"
 	"sync"
 	"time"
 
@@ -62,16 +61,18 @@ func (h *Health) Err() error {
 	return h.probeErr
 }
 
-// Failed records a failed call. [lag.ErrOverloaded] only starts the probe, which
-// then decides whether there is an outage.
+// Failed records a failed call. It ignores [lag.ErrOverloaded], which says nothing about the server.
 func (h *Health) Failed(ctx context.Context, err error) {
+	if errors.Is(err, lag.ErrOverloaded) {
+		return
+	}
 	h.mu.Lock()
 	if h.lifetime.Err() != nil {
 		h.mu.Unlock()
 		return
 	}
 	h.lastFailure, h.answered = time.Now(), false
-	first := h.failedSince.IsZero() && !errors.Is(err, lag.ErrOverloaded)
+	first := h.failedSince.IsZero()
 	if first {
 		h.failedSince = h.lastFailure
 	}
@@ -105,9 +106,6 @@ func (h *Health) probeUntilReachable() {
 	for repeated := false; ; repeated = true {
 		next := time.Now().Add(ProbeInterval(start))
 		failing := h.recordProbe(h.runProbe())
-		if err := h.unreportedOutage(); err != nil {
-			h.Failed(h.lifetime, err)
-		}
 		if !failing && repeated && base.Sleep(h.lifetime, quietPeriod) && h.Err() == nil {
 			h.Succeeded(h.lifetime) // an idle process reports the recovery, too
 		}
@@ -117,30 +115,10 @@ func (h *Health) probeUntilReachable() {
 	}
 }
 
-// runProbe counts a silence as an outage also in a busy process, unless the process
-// is too busy to read a reply.
 func (h *Health) runProbe() error {
 	ctx, cancel := lag.WithTimeout(h.lifetime, h.timeout)
 	defer cancel()
-	err := h.probe(ctx)
-	switch {
-	case !errors.Is(err, lag.ErrOverloaded):
-		return err
-	case lag.Congested():
-		return nil
-	default:
-		return fmt.Errorf("%s: no reply", h.name)
-	}
-}
-
-// unreportedOutage returns the probe's error if no call has reported the outage.
-func (h *Health) unreportedOutage() error {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if !h.failedSince.IsZero() {
-		return nil
-	}
-	return h.probeErr
+	return h.probe(ctx)
 }
 
 // recordProbe reports whether the outage continues.
@@ -148,7 +126,7 @@ func (h *Health) recordProbe(err error) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	switch {
-	case errors.Is(err, ErrPartialOutage):
+	case errors.Is(err, ErrPartialOutage), errors.Is(err, lag.ErrOverloaded): // a later probe decides
 		h.probeErr, h.lastFailure, h.answered = nil, time.Now(), false
 	case err == nil, h.answered: // a server that answers other calls is only slow
 		h.probeErr, h.probing = nil, false

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -116,9 +117,6 @@ func (l *Locker) release(ctx context.Context, c Claim) error {
 	defer cancel()
 	err := l.backend.Release(ctx, c)
 	l.releases.leave(err)
-	if err == nil {
-		l.witness.Replied()
-	}
 	return err
 }
 
@@ -189,7 +187,7 @@ func (l *Locker) releaseUntilAnswered(ctx context.Context, c Claim) bool {
 	backoff := Backoff{Min: 50 * time.Millisecond, Max: time.Second}
 	for attempts := 1; l.awaitAvailable(ctx); attempts++ {
 		next := time.Now().Add(backoff.Delay(attempts))
-		callCtx, cancel := l.witness.WithTimeout(ctx, l.config.Timeout)
+		callCtx, cancel := lag.WithTimeout(ctx, l.config.Timeout)
 		err := l.backend.Release(callCtx, c)
 		cancel()
 		if err == nil || errors.Is(err, lock.ErrLost) || !base.Sleep(ctx, time.Until(next)) {

@@ -38,7 +38,6 @@ const (
 type limiter struct {
 	slots   chan struct{}
 	failure atomic.Pointer[error] // the error of the latest call, if that call failed
-	replies atomic.Uint64         // the number of calls that did not fail
 
 	// The limiter is congested from a wait longer than slowWait until a slot is free.
 	// A burst that arrives before then is not limited.
@@ -46,8 +45,9 @@ type limiter struct {
 	congested atomic.Bool
 	waiters   atomic.Int64
 
-	mu     sync.Mutex
-	excess int // the number of calls in flight beyond the slots
+	mu        sync.Mutex
+	excess    int       // the number of calls in flight beyond the slots
+	lastReply time.Time // the end of the latest call that did not fail while other callers waited
 
 	adapting sync.Mutex
 	withheld int       // the number of slots that adapt occupies
@@ -67,16 +67,13 @@ func (lim *limiter) enter(ctx context.Context, timeout time.Duration) error {
 	if lim.waiters.Add(1) > maxCongestedWaiters && lim.congested.Load() {
 		return errTooManyCalls
 	}
-	start, replies := time.Now(), lim.replies.Load()
+	start := time.Now()
 	ctx, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
 	select {
 	case lim.slots <- struct{}{}:
 	case <-ctx.Done():
-		if lim.replies.Load() == replies && ctx.Err() != lag.ErrOverloaded {
-			return errNoReply
-		}
-		return errTooManyCalls
+		return lim.timeoutError(ctx)
 	}
 	if time.Since(start) > lim.slowWait {
 		lim.congested.Store(true)
@@ -88,16 +85,36 @@ func (lim *limiter) enter(ctx context.Context, timeout time.Duration) error {
 	return nil
 }
 
+// timeoutError returns the error of a caller that has waited for a slot until ctx was done.
+func (lim *limiter) timeoutError(ctx context.Context) error {
+	lim.mu.Lock()
+	defer lim.mu.Unlock()
+	wait := lag.Measure(ctx, lim.lastReply)
+	wait.Queued = true
+	if wait.Overloaded() {
+		return errTooManyCalls
+	}
+	return errNoReply
+}
+
 // leave frees the slot of a call that has ended with err.
 func (lim *limiter) leave(err error) {
 	if err == nil || errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrLost) {
 		lim.failure.Store(nil)
-		lim.replies.Add(1)
+		lim.recordReply()
 	} else {
 		failure := err // only a failure allocates
 		lim.failure.Store(&failure)
 	}
 	lim.free()
+}
+
+func (lim *limiter) recordReply() {
+	if lim.waiters.Load() > 0 {
+		lim.mu.Lock()
+		defer lim.mu.Unlock()
+		lim.lastReply = time.Now()
+	}
 }
 
 // occupy counts a release, which must not wait behind attempts. Attempts slow

@@ -58,7 +58,6 @@ type Locker struct {
 	limiter  limiter            // the limit of attempts
 	releases limiter
 	load     lag.Gauge
-	witness  lag.Witness // the successful acquires, releases and checks for an interrupt
 
 	lifetime context.Context // cancelled by Close, with mu held
 	stop     context.CancelFunc
@@ -125,7 +124,7 @@ func (l *Locker) unavailable(cause error) error {
 // callContext returns the context for a call to the back end. It ignores the
 // cancellation of ctx, because an aborted call has an unknown outcome.
 func (l *Locker) callContext(ctx context.Context) (context.Context, context.CancelFunc) {
-	return l.witness.WithTimeout(context.WithoutCancel(ctx), l.config.Timeout)
+	return lag.WithTimeout(context.WithoutCancel(ctx), l.config.Timeout)
 }
 
 // A Claim is one attempt to hold a key, and the lock that results from it.
@@ -139,7 +138,8 @@ type Claim struct {
 
 // A Backend stores locks. Its methods are called concurrently and must return
 // as soon as their context is done. The Locker reports every error that is not
-// named here as [lock.ErrUnavailable].
+// named here as [lock.ErrUnavailable]. If a call gets no reply, the Backend must
+// use [lag.Measure] to tell overload from an outage, because only it knows the server.
 type Backend interface {
 	// Acquire tries once to take the key, and returns the fence. If the key is
 	// held, it returns [lock.ErrBusy]. After any other error, the Locker

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -52,7 +53,7 @@ func (ls *lease) maintain() {
 	// A short lease needs time for a second attempt.
 	validUntil := ValidUntil(renewed, ls.claim.TTL)
 	timeout := min(time.Until(validUntil)/2, ls.locker.config.Timeout)
-	ctx, cancel := ls.locker.witness.WithTimeout(ls.locker.lifetime, timeout)
+	ctx, cancel := lag.WithTimeout(ls.locker.lifetime, timeout)
 	defer cancel()
 	if time.Since(renewed) >= ls.claim.TTL/3 {
 		ls.renew(ctx, validUntil)
@@ -73,11 +74,7 @@ func (ls *lease) maintain() {
 
 func (ls *lease) checkInterrupt(ctx context.Context) {
 	interrupted, err := ls.locker.backend.Interrupted(ctx, ls.claim)
-	if err != nil {
-		return
-	}
-	ls.locker.witness.Replied()
-	if interrupted {
+	if err == nil && interrupted {
 		ls.cancel(lock.ErrInterrupted)
 	}
 }

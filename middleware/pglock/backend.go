@@ -33,9 +33,12 @@ type backend struct {
 	reserves, unreserves                    *batcher[lockcore.Claim, [][]byte]
 }
 
-func startBackend(w *workers, db *database, c config) *backend {
+func startBackend(w *workers, db *database, c config) (*backend, error) {
 	table := lockTable{db: db, name: c.table("reqlock_locks")}
-	renewer := &renewer{table: table}
+	renewer, err := newRenewer(table)
+	if err != nil {
+		return nil, err
+	}
 	b := &backend{
 		renewer:    renewer,
 		renewals:   startBatcher(w, db, newGate(1).paced(renewalPause), renewer.extend),
@@ -52,10 +55,11 @@ func startBackend(w *workers, db *database, c config) *backend {
 		reserves:   startBatcher(w, db, newGate(1), table.reservationWriter(reserveSQL)),
 		unreserves: startBatcher(w, db, newGate(1), table.reservationWriter(unreserveSQL)),
 	}
+	w.start(renewer.connectEarly)
 	w.start(b.listener.run)
 	w.start(func(ctx context.Context) { sweepPeriodically(ctx, b.expireLeases) })
 	w.start(func(ctx context.Context) { sweepPeriodically(ctx, b.deleteFreeRows) })
-	return b
+	return b, nil
 }
 
 func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error) {
@@ -67,6 +71,7 @@ func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error)
 	if !granted {
 		return 0, b.reserve(ctx, c)
 	}
+	base.TrySend(b.renewer.granted, struct{}{})
 	b.useReservation(ctx, c)
 	if g.tookOver {
 		base.Notify(ctx, b.config.observer, lock.Expired{Name: c.Key})

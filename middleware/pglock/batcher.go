@@ -19,7 +19,7 @@ const (
 	minCallBytes  = maxBatchBytes / maxBatch
 )
 
-var errOverloaded = fmt.Errorf("%w: too many calls are waiting for a connection", lag.ErrOverloaded)
+var errOverloaded = fmt.Errorf("%w: the call has waited too long for a connection or a processor", lag.ErrOverloaded)
 
 // A batcher combines the calls that wait at its gate into one statement and one commit.
 // A is the argument of a call, and R is the result of a batch.
@@ -95,33 +95,37 @@ func (b *batcher[A, R]) doSized(ctx context.Context, argument A, bytes int) (res
 		case <-c.done:
 			return c.result, c.err
 		case <-expired:
-			if !b.db.responsiveSince(start) {
-				return b.giveUp(c, start, timeout.Err())
+			wait := b.db.measure(timeout, start)
+			wait.Queued = true // a call that has been sent can have spent most of its time in the queue
+			if !wait.Overloaded() {
+				return b.giveUp(timeout, c, start)
 			}
 			if b.dequeue(c) {
 				return result, errOverloaded
 			}
 			expired = nil
 		case <-ctx.Done():
-			return b.giveUp(c, start, ctx.Err())
+			return b.giveUp(ctx, c, start)
 		case <-b.stopped:
 			return result, errClosed
 		}
 	}
 }
 
-// giveUp ends the wait of c. It prefers a reply that has already arrived.
-func (b *batcher[A, R]) giveUp(c *call[A, R], start time.Time, cause error) (result R, err error) {
+// giveUp ends the wait of c after ctx is done. It prefers a reply that has already arrived.
+func (b *batcher[A, R]) giveUp(ctx context.Context, c *call[A, R], start time.Time) (result R, err error) {
 	if base.IsClosed(c.done) {
 		return c.result, c.err
 	}
-	if cause == context.DeadlineExceeded {
-		if b.db.responsiveSince(start) && b.dequeue(c) {
+	if ctx.Err() == context.DeadlineExceeded {
+		wait := b.db.measure(ctx, start)
+		wait.Queued = b.dequeue(c)
+		if wait.Overloaded() {
 			return result, errOverloaded
 		}
 		b.db.dropIdleIfSilent(start)
 	}
-	return result, fmt.Errorf("%s: no connection or no reply: %w", b.db.name, cause)
+	return result, fmt.Errorf("%s: no connection or no reply: %w", b.db.name, ctx.Err())
 }
 
 // backlogged reports whether more calls are waiting than fit into one batch.

@@ -133,6 +133,9 @@ func (db *database) query(ctx context.Context, s statement, read func(pgx.Rows) 
 // report passes the result of a statement to the circuit breaker. If the server refuses
 // inserts, for example with a full disk, other statements do not end the outage.
 func (db *database) report(ctx context.Context, s statement, err error) {
+	if errors.Is(err, lag.ErrOverloaded) {
+		return
+	}
 	failed := err != nil && !isLockTimeout(err)
 	db.mu.Lock()
 	if failed {
@@ -152,12 +155,15 @@ func (db *database) report(ctx context.Context, s statement, err error) {
 	}
 }
 
-// responsiveSince reports whether a statement has succeeded recently, and none has failed
-// since start. It distinguishes overload from an outage.
-func (db *database) responsiveSince(start time.Time) bool {
+// measure returns the facts of a wait that began at start and was limited by ctx. If a statement
+// has failed in the meantime, the successes of other statements do not show that the server works.
+func (db *database) measure(ctx context.Context, start time.Time) lag.Wait {
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	return db.lastFailure.Before(start) && time.Since(db.lastReply) < db.timeout/2
+	if db.lastFailure.After(start) {
+		return lag.Measure(ctx, time.Time{})
+	}
+	return lag.Measure(ctx, db.lastReply)
 }
 
 // collect is like query, but returns the rows.
@@ -197,11 +203,12 @@ func (db *database) describe(err error) error {
 // try gives f the whole timeout, even after a wait for a connection. A timeout closes the
 // connection, so a slow login would otherwise be repeated forever.
 func (db *database) try(ctx context.Context, timeout time.Duration, f func(context.Context, *pgx.Conn) error) (retry bool, err error) {
+	start := time.Now()
 	connecting, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn, err := db.pool.Acquire(connecting)
-	if errors.Is(err, context.DeadlineExceeded) && lag.Congested() { // pgx's ConnectTimeout does not grow
-		return false, lag.ErrOverloaded
+	if errors.Is(err, context.DeadlineExceeded) { // also from pgx's ConnectTimeout, which does not grow
+		return false, db.measure(connecting, start).Blame(err)
 	}
 	if err != nil {
 		return false, err
@@ -210,10 +217,10 @@ func (db *database) try(ctx context.Context, timeout time.Duration, f func(conte
 	defer cancel()
 	err = f(ctx, conn.Conn())
 	retry = db.release(conn, err)
-	if err != nil && ctx.Err() == lag.ErrOverloaded {
-		return false, ctx.Err() // pgx reports a timeout of the socket
+	if err != nil && ctx.Err() != nil {
+		return false, db.measure(ctx, start).Blame(err)
 	}
-	return retry && ctx.Err() == nil, err
+	return retry, err
 }
 
 // release takes a connection whose latest statement has ended with err. It reports whether another

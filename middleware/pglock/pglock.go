@@ -41,8 +41,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// lockConns is the number of connections for statements. The listener has one more.
-const lockConns = 3
+// lockConns is the number of connections for statements. The renewer and the listener each have one more.
+const lockConns = 2
 
 // A Locker holds leases as rows in PostgreSQL. Create one per process. Its methods are
 // safe for concurrent use.
@@ -79,7 +79,11 @@ func New(pool *pgxpool.Pool, opts ...Option) (*Locker, error) {
 		store, err := NewStore(pool, opts...)
 		return stores.Set{Records: store, Closer: store}, err
 	})
-	l.backend = startBackend(l.workers, db, c)
+	l.backend, err = startBackend(l.workers, db, c)
+	if err != nil {
+		db.close()
+		return nil, err
+	}
 	l.core = lockcore.New(l.backend, lockcore.Config{Name: "pglock", Observer: c.observer, Timeout: c.timeout})
 	stores.ProvideHolder(&l.storeProvider, func(ctx context.Context, key string) (listing.Holder, error) {
 		row, err := l.backend.read(ctx, key)
@@ -111,7 +115,7 @@ func (l *Locker) Close() error {
 	stores.Close(&l.storeProvider)
 	l.core.Close()
 	l.workers.stop()
-	l.backend.renewer.close()
+	l.backend.renewer.pool.Close()
 	l.db.close()
 	return nil
 }

@@ -2,7 +2,7 @@ package pglock
 
 import (
 	"context"
-	"sync"
+	"fmt"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -19,6 +19,8 @@ const (
 
 	// reconnectPause follows a failure to connect, because the circuit breaker does not stop renewals.
 	reconnectPause = 100 * time.Millisecond
+
+	connectEarlyPause = time.Second
 )
 
 // A renewal is the argument of a patient call of Extend.
@@ -31,11 +33,36 @@ type renewal struct {
 type renewer struct {
 	table lockTable
 
-	// While the server is slow, the renewer keeps its connection. In the pool, the timeout of
-	// another statement would close it, and a new one takes several round trips.
-	conn *pgxpool.Conn
+	// The renewer has one connection of its own. In the shared pool, the timeout of another statement
+	// would close that connection, and a login on a slow server can take longer than a lease.
+	pool    *pgxpool.Pool
+	granted chan struct{} // the signal for connectEarly
+}
 
-	closeOnce sync.Once
+// newRenewer does not connect.
+func newRenewer(table lockTable) (*renewer, error) {
+	c := table.db.pool.Config()
+	c.MaxConns = 1
+	pool, err := pgxpool.NewWithConfig(context.Background(), c)
+	if err != nil {
+		return nil, fmt.Errorf("pglock: %w", err)
+	}
+	return &renewer{table: table, pool: pool, granted: make(chan struct{}, 1)}, nil
+}
+
+// connectEarly opens the connection after a grant, before the first renewal needs it.
+func (r *renewer) connectEarly(ctx context.Context) {
+	for {
+		select {
+		case <-r.granted:
+		case <-ctx.Done():
+			return
+		}
+		if conn, err := r.pool.Acquire(ctx); err == nil { // a renewal reports a lasting error
+			conn.Release()
+		}
+		base.Sleep(ctx, connectEarlyPause)
+	}
 }
 
 // extend returns the tokens of the claims that held their keys.
@@ -53,24 +80,23 @@ func (r *renewer) extend(ctx context.Context, batch []renewal) (tokens []string,
 		r.awaitAbandoned(ctx, s.timeout, batch)
 	}()
 
-	if r.conn == nil {
-		r.conn, err = db.pool.Acquire(ctx)
-	}
+	var retry bool
+	conn, err := r.pool.Acquire(ctx)
 	if err != nil {
 		base.Sleep(ctx, reconnectPause)
 	} else {
-		err = s.run(ctx, r.conn.Conn(), func(rows pgx.Rows) (err error) {
+		err = s.run(ctx, conn.Conn(), func(rows pgx.Rows) (err error) {
 			tokens, err = pgx.CollectRows(rows, pgx.RowTo[string])
 			return err
 		}, args...)
+		retry = db.release(conn, err)
 	}
-	slow := time.Since(start) > s.timeout
-	if err == nil && slow {
-		return tokens, nil
+	if retry {
+		r.pool.Reset()
 	}
 	// If the statement is slow, or another connection can cure its error, a further attempt decides
 	// whether there is an outage.
-	retry := r.release(err)
+	slow := time.Since(start) > s.timeout
 	if !slow && !retry && ctx.Err() == nil {
 		db.report(ctx, s, db.describe(err))
 	}
@@ -92,13 +118,3 @@ func (r *renewer) awaitAbandoned(ctx context.Context, timeout time.Duration, bat
 		}
 	}
 }
-
-// release is [database.release] for the renewer's connection, if it has one.
-func (r *renewer) release(err error) (retry bool) {
-	conn := r.conn
-	r.conn = nil
-	return conn != nil && r.table.db.release(conn, err)
-}
-
-// close must be called after the workers have stopped.
-func (r *renewer) close() { r.closeOnce.Do(func() { r.release(nil) }) }

@@ -134,7 +134,7 @@ func (s *Store) Get(ctx context.Context, id records.ID) (*records.Record, error)
 // Claim implements [records.Store].
 func (s *Store) Claim(ctx context.Context, id records.ID, c records.Claim) (*records.Record, error) {
 	if stored, err := s.put(ctx, s.claims, &change{recordID(id), stateClaimed, c}); stored || err != nil {
-		s.claimFailed.Store(errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, errOverloaded))
+		s.claimFailed.Store(lag.IsOutage(err))
 		return nil, err
 	}
 	found, err := s.Get(ctx, id)

@@ -18,7 +18,6 @@ import (
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/request/ginctx"
 	"github.com/reqlock/reqlock/internal/reservations"
-	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // A Reservation holds quota in one or more accounts. It is renewed until the first call of Settle
@@ -262,7 +261,7 @@ func (b *Budget) reserve(ctx context.Context, p *plan, env guard.Env) (*Reservat
 	case env.RequireRedis, errors.Is(err, reservations.ErrRefused), p.needsStore, p.hasLimit(Limit.isBudget):
 	case ctx.Err() != nil:
 		err = context.Cause(ctx)
-	case errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, lag.ErrOverloaded):
+	case lag.IsOutage(err):
 		guard.Reporter(ctx).ReportInBackground(countedLocally, err) // a guard can reserve on another goroutine
 		id, err = p.try(ctx, b.fallback)
 	}

@@ -6,6 +6,7 @@ import (
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -42,6 +43,9 @@ type batcher struct {
 	stop       context.CancelFunc
 	goroutines sync.WaitGroup
 
+	// silent is true from a timeout during which the server sent no reply until the next reply.
+	silent atomic.Bool
+
 	mu         sync.Mutex
 	queue      []*call
 	idle       []*worker // in the order of their latest replies
@@ -50,6 +54,7 @@ type batcher struct {
 	collecting bool    // whether a worker is about to take the queue
 	connecting *worker // the worker that logs in and is not overdue, or nil
 
+	lastReply    time.Time // the end of the latest login or round trip that had a reply
 	failingSince time.Time // the start of the first of the consecutive failed logins
 	nextLogin    time.Time
 }
@@ -103,7 +108,7 @@ func (b *batcher) close() {
 }
 
 func (b *batcher) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
-	c := b.enqueue(ctx, cmds)
+	start, c := time.Now(), b.enqueue(ctx, cmds)
 	select {
 	case <-c.done:
 		return firstError(cmds)
@@ -111,14 +116,19 @@ func (b *batcher) send(ctx context.Context, _ string, cmds []redis.Cmder) error 
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	cause := noReplyCause(ctx, b.lastReply)
+	waited := time.Since(start) > b.connector.timeout/2 // the renewal of a short lease gives up earlier
+	if waited && cause == context.DeadlineExceeded && !b.lastReply.After(start) {
+		b.silent.Store(true)
+	}
 	if i := slices.Index(b.queue, c); i >= 0 {
 		b.queue = slices.Delete(b.queue, i, i+1) // an abandoned call must take no lock
-		return noReplyError{cause: ctx.Err()}
+		return noReplyError{cause: cause}
 	}
 	if base.IsClosed(c.done) {
 		return firstError(cmds)
 	}
-	return noReplyError{ctx.Err(), c.done}
+	return noReplyError{cause, c.done}
 }
 
 func (b *batcher) enqueue(ctx context.Context, cmds []redis.Cmder) *call {
@@ -316,8 +326,12 @@ func (b *batcher) release(w *worker, usable bool) {
 		w.overdue = false
 		b.overdue--
 	}
+	if usable {
+		b.lastReply = time.Now()
+		b.silent.Store(false)
+	}
 	if usable && b.workers-b.overdue <= maxWorkers {
-		w.replied = time.Now()
+		w.replied = b.lastReply
 		b.idle = append(b.idle, w)
 	} else {
 		w.wake <- false

@@ -86,7 +86,7 @@ func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error)
 		}
 		return 0, lock.ErrBusy
 	}
-	return 0, err
+	return 0, b.servers.blame(err)
 }
 
 // watchLateAcquire repeats the release of a claim if that release may have overtaken the acquire on

@@ -5,6 +5,8 @@ import (
 	"sync"
 
 	"github.com/go-redsync/redsync/v4"
+
+	"github.com/reqlock/reqlock/internal/base/lag"
 )
 
 // A quorum is the servers of a Locker. [New] makes a quorum of one.
@@ -25,6 +27,26 @@ func (q quorum) err() error {
 		return errors.Join(errs...)
 	}
 	return nil
+}
+
+// blame takes the joined errors of a failed call. If the servers with an outage leave no majority,
+// the result is an outage, even if the call to another server has ended with overload.
+func (q quorum) blame(err error) error {
+	if errors.Is(err, lag.ErrOverloaded) && q.blockedBy(countOutages(err)) {
+		return errors.New(err.Error())
+	}
+	return err
+}
+
+func countOutages(err error) (n int) {
+	if joined, ok := err.(interface{ Unwrap() []error }); ok {
+		for _, part := range joined.Unwrap() {
+			n += countOutages(part)
+		}
+	} else if !errors.Is(err, lag.ErrOverloaded) && countVotes(err).taken == 0 {
+		n = 1
+	}
+	return n
 }
 
 // callAll runs command on all servers concurrently. It fails unless a majority replies.
@@ -53,7 +75,7 @@ func callAll[T any](q quorum, command func(*server) (T, error)) ([]T, error) {
 	}
 	wg.Wait()
 	if q.blockedBy(len(errs)) {
-		return nil, errors.Join(errs...)
+		return nil, q.blame(errors.Join(errs...))
 	}
 	return replies, nil
 }

@@ -77,9 +77,11 @@ func withPatience(ctx context.Context) context.Context {
 	return context.WithValue(ctx, patienceKey{}, true)
 }
 
+func isPatient(ctx context.Context) bool { return ctx.Value(patienceKey{}) != nil }
+
 // send calls the transport unless the circuit breaker is open.
 func (srv *server) send(ctx context.Context, name string, cmds ...redis.Cmder) error {
-	patient := ctx.Value(patienceKey{}) != nil
+	patient := isPatient(ctx)
 	if err := srv.health.Err(); err != nil && !patient {
 		return err
 	}
@@ -101,7 +103,9 @@ func (srv *server) send(ctx context.Context, name string, cmds ...redis.Cmder) e
 		if !patient || time.Since(start) < srv.timeout { // otherwise other calls would still time out
 			srv.health.Succeeded(ctx)
 		}
-	case !errors.Is(err, context.Canceled):
+	case errors.Is(err, context.Canceled):
+	case patient && ctx.Err() != nil: // the attempts beside this one can tell an outage from overload
+	default:
 		if writes {
 			srv.failedWrite.Store(&name)
 		}

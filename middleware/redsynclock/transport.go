@@ -25,6 +25,14 @@ type noReplyError struct {
 func (e noReplyError) Error() string { return "no connection or no reply: " + e.cause.Error() }
 func (e noReplyError) Unwrap() error { return e.cause }
 
+// noReplyCause returns the cause for a call whose context is done. lastReply belongs to the call's server.
+func noReplyCause(ctx context.Context, lastReply time.Time) error {
+	if errors.Is(ctx.Err(), context.Canceled) {
+		return ctx.Err()
+	}
+	return lag.Measure(ctx, lastReply).Blame(ctx.Err())
+}
+
 // A transport delivers commands to Redis.
 type transport interface {
 	// send runs cmds in order on the shard of the named Redis key, and returns the
@@ -43,27 +51,48 @@ func newTransport(client redis.UniversalClient, timeout time.Duration, w *warnin
 		}
 	case *redis.ClusterClient:
 		if hooks := redisconn.HooksOf(client); hooks != nil {
-			return &cluster{client: client, hooks: hooks, timeout: timeout, newBatcher: open, shards: make(map[string]*shard)}
+			return &cluster{client: client, hooks: hooks, direct: newDirect(client, timeout), timeout: timeout, newBatcher: open, shards: make(map[string]*shard)}
 		}
 	}
-	return direct{client}
+	return newDirect(client, timeout)
 }
 
 // direct sends each call separately through the application's client. The client
 // can have shards, and in a shared pipeline one hanging shard would delay all calls.
-type direct struct{ client redis.UniversalClient }
+type direct struct {
+	client  redis.UniversalClient
+	timeout time.Duration
 
-func (d direct) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
+	// lateReply is the time of the latest reply that took longer than the timeout. The shard of a
+	// reply is unknown, so only a late reply shows that a call's delay is not caused by a dead shard.
+	lateReply atomic.Pointer[time.Time]
+}
+
+func newDirect(client redis.UniversalClient, timeout time.Duration) *direct {
+	d := &direct{client: client, timeout: timeout}
+	d.lateReply.Store(new(time.Time))
+	return d
+}
+
+func (d *direct) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
 	for _, cmd := range cmds {
 		cmd.SetStepCount(1) // otherwise a Cluster client asks for it with COMMAND, which an ACL can forbid
 	}
+	start := time.Now()
 	_, err := await(ctx, func(ctx context.Context) (struct{}, error) {
-		return struct{}{}, process(ctx, d.client, cmds)
+		err := process(ctx, d.client, cmds)
+		if err == nil && time.Since(start) > d.timeout {
+			d.lateReply.Store(base.Ptr(time.Now()))
+		}
+		return struct{}{}, err
 	})
+	if abandoned, ok := err.(noReplyError); ok {
+		return noReplyError{noReplyCause(ctx, *d.lateReply.Load()), abandoned.inFlight}
+	}
 	return err
 }
 
-func (direct) close() {}
+func (*direct) close() {}
 
 // withTimeout is like [await], but waits for at most timeout.
 func withTimeout[T any](ctx context.Context, timeout time.Duration, command func(context.Context) (T, error)) (T, error) {
@@ -150,6 +179,7 @@ const maxShardIdle = 10 * time.Minute
 type cluster struct {
 	client     *redis.ClusterClient
 	hooks      func() []redis.Hook
+	direct     *direct // the transport through client
 	timeout    time.Duration
 	newBatcher func(master *redis.Client) *batcher
 	hasSlotMap atomic.Bool
@@ -162,6 +192,21 @@ type cluster struct {
 type shard struct {
 	batcher  *batcher
 	lastUsed time.Time
+	probing  atomic.Bool // whether a call is in flight to the silent master
+}
+
+var errSilentShard = errors.New("the key's master does not reply")
+
+// send passes only one call at a time to a silent master, except for patient calls. Otherwise those
+// calls would fill the Locker's limit of calls in flight, and the keys of other shards would fail.
+func (s *shard) send(ctx context.Context, name string, cmds []redis.Cmder) error {
+	if s.batcher.silent.Load() && !isPatient(ctx) {
+		if s.probing.Swap(true) {
+			return errSilentShard
+		}
+		defer s.probing.Store(false)
+	}
+	return s.batcher.send(ctx, name, cmds)
 }
 
 func (c *cluster) send(ctx context.Context, name string, cmds []redis.Cmder) error {
@@ -169,16 +214,16 @@ func (c *cluster) send(ctx context.Context, name string, cmds []redis.Cmder) err
 	if err != nil {
 		return err
 	}
-	b, err := c.batcherOf(master)
+	s, err := c.shardOf(master)
 	if err != nil {
 		return err
 	}
 	if len(c.hooks()) > 0 { // These hooks run before a master is chosen, and can change the keys.
-		err = direct{c.client}.send(ctx, name, cmds)
-	} else if err = b.send(ctx, name, cmds); hasCode(err, "MOVED", "ASK", "TRYAGAIN") {
-		return direct{c.client}.send(ctx, name, cmds)
+		err = c.direct.send(ctx, name, cmds)
+	} else if err = s.send(ctx, name, cmds); hasCode(err, "MOVED", "ASK", "TRYAGAIN") {
+		return c.direct.send(ctx, name, cmds)
 	}
-	if needsNewConnection(err) {
+	if needsNewConnection(err) && err != errSilentShard {
 		c.client.ReloadState(ctx) // otherwise go-redis can miss a failover for a minute
 	}
 	return err
@@ -195,7 +240,7 @@ func (c *cluster) master(ctx context.Context, name string) (*redis.Client, error
 	return master, err
 }
 
-func (c *cluster) batcherOf(master *redis.Client) (*batcher, error) {
+func (c *cluster) shardOf(master *redis.Client) (*shard, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.shards == nil {
@@ -212,7 +257,7 @@ func (c *cluster) batcherOf(master *redis.Client) (*batcher, error) {
 		}
 	}
 	s.lastUsed = time.Now()
-	return s.batcher, nil
+	return s, nil
 }
 
 // closeShards removes the shards that were not used for minIdle. c.mu must be held.

@@ -36,6 +36,8 @@ type client struct {
 	socket        atomic.Pointer[socket] // the latest connection, or nil
 	timeout       atomic.Int64           // the session timeout, as last negotiated
 	problem       atomic.Pointer[string] // the latest failure to connect, or nil
+	created       time.Time
+	received      atomic.Int64 // the time from created to the latest data from a server
 
 	stopped    atomic.Bool // whether writes fail, which keeps Close from ending the session
 	disconnect context.CancelFunc
@@ -43,7 +45,7 @@ type client struct {
 }
 
 func newClient(c config) *client {
-	cl := &client{authenticated: make(chan struct{}), watches: watches{byPath: make(map[string]*watch)}}
+	cl := &client{created: time.Now(), authenticated: make(chan struct{}), watches: watches{byPath: make(map[string]*watch)}}
 	cl.timeout.Store(int64(c.sessionTimeout))
 	ctx, cancel := context.WithCancel(context.Background())
 	cl.disconnect = cancel
@@ -106,6 +108,15 @@ func (cl *client) noReply() error {
 	return fmt.Errorf("%s (server %s)", what, cl.Server())
 }
 
+// lastReply returns the zero time if no server has replied.
+func (cl *client) lastReply() time.Time {
+	received := cl.received.Load()
+	if received == 0 {
+		return time.Time{}
+	}
+	return cl.created.Add(time.Duration(received))
+}
+
 func (cl *client) sessionTimeout() time.Duration { return time.Duration(cl.timeout.Load()) }
 
 // maxSilence returns how long a server may send nothing before the client tries
@@ -120,9 +131,9 @@ func (cl *client) watchSilence() (reconnectIfSilent func() bool) {
 	if s == nil || !s.established.Load() {
 		return func() bool { return false }
 	}
-	reads := s.reads.Load()
+	received := cl.received.Load()
 	return func() bool {
-		silent := s.reads.Load() == reads
+		silent := cl.received.Load() == received
 		if silent {
 			s.hangUp()
 		}
@@ -272,9 +283,8 @@ type socket struct {
 	lastRead  time.Time
 	restoring bool // whether awaitWatches is still necessary
 
-	reads       atomic.Uint64 // number of completed calls of Read
-	established atomic.Bool   // whether the handshake is complete
-	requested   atomic.Bool   // whether a request other than authentication was sent
+	established atomic.Bool // whether the handshake is complete
+	requested   atomic.Bool // whether a request other than authentication was sent
 	watchesSent chan struct{}
 	watchesOnce sync.Once
 }
@@ -294,7 +304,9 @@ func (s *socket) Read(p []byte) (int, error) {
 		}
 	}
 	n, err := s.replies.Read(p)
-	s.reads.Add(1)
+	if n > 0 {
+		s.client.received.Store(int64(time.Since(s.client.created)))
+	}
 	if s.restoring && s.requested.Load() {
 		s.awaitWatches()
 	}

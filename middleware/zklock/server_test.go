@@ -75,6 +75,7 @@ func TestOneServer(t *testing.T) {
 		"holders and waiters survive a reconnect":      reconnectKeepsClaims,
 		"a hanging server is skipped":                  hangingServerIsSkipped,
 		"a silent connection is replaced":              silentConnectionIsReplaced,
+		"a slow connection is kept":                    slowConnectionIsKept,
 		"a long timeout outlasts a stall":              longTimeoutOutlastsStall,
 		"refused writes stay an outage":                refusedWritesStayAnOutage,
 		"other identities have no access":              otherIdentitiesHaveNoAccess,
@@ -285,6 +286,22 @@ func silentConnectionIsReplaced(t *testing.T, s *site) {
 	_, _ = l.Acquire(t.Context(), "first", lock.Options{})
 	hold(t, l, "second")
 	release(t, lease)
+}
+
+// A reconnect would delay the renewals by two of the slow round trips.
+func slowConnectionIsKept(t *testing.T, s *site) {
+	var dials atomic.Int64
+	l := s.proxied(zklock.WithTimeout(300*time.Millisecond), zklock.WithDialer(func(ctx context.Context, network, addr string) (net.Conn, error) {
+		dials.Add(1)
+		return new(net.Dialer).DialContext(ctx, network, addr)
+	}))
+	before := dials.Load()
+	s.proxy.Hold(true)
+	_, err := l.Acquire(t.Context(), "new", lock.Options{})
+	require.ErrorIs(t, err, lock.ErrUnavailable)
+	s.proxy.Hold(false)
+	ready(t, l)
+	require.Equal(t, before, dials.Load())
 }
 
 func longTimeoutOutlastsStall(t *testing.T, s *site) {

@@ -23,6 +23,10 @@ const (
 	maxHeartbeatInterval = 500 * time.Millisecond
 	retryPause           = 10 * time.Millisecond
 	barrierTick          = 10 * time.Millisecond
+
+	// minSilence is the shortest silence that ends a connection. A reply can be too slow for a new
+	// request and still be in time for a renewal, which a reconnect would delay by two round trips.
+	minSilence = 2 * lockcore.CallTimeout
 )
 
 // A session keeps a working client, bounds the calls to it, and reports outages.
@@ -94,11 +98,22 @@ func (s *session) run(ctx context.Context, op operation) error {
 	case ctx.Err() != context.DeadlineExceeded:
 	case time.Since(start) <= s.config.timeout/2: // the caller's deadline can be much shorter
 	case !s.reconnected.Load(): // if a new connection has not helped, the ensemble is slow
-		if reconnectIfSilent() {
-			s.reconnected.Store(true)
-		}
+		runAt(start.Add(minSilence), func() {
+			if reconnectIfSilent() {
+				s.reconnected.Store(true)
+			}
+		})
 	}
 	return err
+}
+
+// runAt calls f at the time t. If t has passed, f has returned when runAt returns.
+func runAt(t time.Time, f func()) {
+	if d := time.Until(t); d > 0 {
+		time.AfterFunc(d, f)
+	} else {
+		f()
+	}
 }
 
 // await waits for op until ctx is done.
@@ -114,11 +129,11 @@ func (s *session) await(ctx context.Context, op operation) (err error) {
 			err = s.client.Load().noReply()
 		}
 	}
-	switch {
-	case isAnswer(err):
+	if isAnswer(err) {
 		return err
-	case ctx.Err() == lag.ErrOverloaded:
-		err = ctx.Err()
+	}
+	if ctx.Err() != nil {
+		err = lag.Measure(ctx, s.client.Load().lastReply()).Blame(err)
 	}
 	return fmt.Errorf("%s: %w", s.name, err)
 }

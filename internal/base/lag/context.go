@@ -3,7 +3,6 @@ package lag
 import (
 	"context"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
@@ -68,6 +67,30 @@ func (c *Context) Deadline() (time.Time, bool) {
 	return own, true
 }
 
+type contextKey struct{}
+
+// Value implements [context.Context]. For [Measure], it returns the Context that has ended first.
+func (c *Context) Value(key any) any {
+	if key != (contextKey{}) {
+		return c.Context.Value(key)
+	}
+	if outer := c.Context.Value(key); outer != nil && c.Context.Err() != nil {
+		return outer
+	}
+	return c
+}
+
+// Measure returns the facts of the wait that ctx has limited. lastReply is the time of the latest
+// reply from the server that was called. Other servers and shards say nothing about that server.
+// If ctx has no timeout of this package, Measure returns the zero Wait, which is not overloaded.
+func Measure(ctx context.Context, lastReply time.Time) Wait {
+	c, ok := ctx.Value(contextKey{}).(*Context)
+	if !ok {
+		return Wait{}
+	}
+	return c.timer.measure(lastReply)
+}
+
 // AfterFunc lets package context derive a context without starting a goroutine.
 func (c *Context) AfterFunc(f func()) (stop func() bool) { return context.AfterFunc(c.ended, f) }
 
@@ -91,25 +114,4 @@ func (p *Pool) Put(c *Context) {
 	if c.Err() == nil {
 		p.contexts.Put(c)
 	}
-}
-
-// A Witness counts the replies of one store. The zero value is ready to use.
-type Witness struct{ replies atomic.Uint64 }
-
-// Replied records a reply.
-func (w *Witness) Replied() { w.replies.Add(1) }
-
-// WithTimeout is like [WithTimeout]. If the lag has doubled the wait while the store replied to other
-// calls, the error is [ErrOverloaded], because the call has probably waited inside the process.
-func (w *Witness) WithTimeout(parent context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
-	c := newContext(parent)
-	start, replies := time.Now(), w.replies.Load()
-	c.timer.expired = func(err error) {
-		if time.Since(start) > 2*timeout && w.replies.Load() != replies {
-			err = ErrOverloaded
-		}
-		c.end(err)
-	}
-	c.timer.Start(timeout)
-	return c, c.cancel
 }

@@ -4,6 +4,8 @@
 // package is therefore divided into steps, and measures how late each step ends. The wait grows by
 // that lag, by at most [MaxExtension]. A wait that ends within its first step costs one timer.
 //
+// If a wait ends without a reply, [Wait.Overloaded] decides whether that is overload or an outage.
+//
 // Use these timeouts only to wait for a store. The validity of a lease, a slot or a reservation must
 // follow the monotonic clock, because the store's clock does not pause.
 package lag
@@ -34,12 +36,15 @@ type budget struct {
 	due      time.Time     // end of the current step
 	limit    time.Time     // end of the longest wait
 	overtime bool          // whether the current step is the readTime
+
+	ends []time.Time   // times at which the completed steps really ended
+	lag  time.Duration // sum of the delays of those steps
 }
 
 // start begins a wait, and returns the length of its first step.
 func (b *budget) start(timeout time.Duration) time.Duration {
 	now := time.Now()
-	*b = budget{step: max(timeout/steps, minStep), left: timeout, due: now, limit: now.Add(timeout + MaxExtension)}
+	*b = budget{step: max(timeout/steps, minStep), left: timeout, due: now, limit: now.Add(timeout + MaxExtension), ends: b.ends[:0]}
 	return b.next(now)
 }
 
@@ -58,6 +63,22 @@ func (b *budget) next(now time.Time) time.Duration {
 	}
 	b.due = now.Add(step)
 	return step
+}
+
+// record notes that the current step has ended now.
+func (b *budget) record(now time.Time) {
+	b.ends, b.lag = append(b.ends, now), b.lag+max(now.Sub(b.due), 0)
+}
+
+// measure returns the facts of the completed steps.
+func (b *budget) measure(lastReply time.Time) Wait {
+	w := Wait{Steps: len(b.ends), Lag: b.lag}
+	for _, end := range b.ends {
+		if end.After(lastReply) {
+			w.SilentSteps++
+		}
+	}
+	return w
 }
 
 // remaining returns the time until the wait ends if there is no further lag.
@@ -80,8 +101,8 @@ type Timer struct {
 }
 
 // NewTimer returns a stopped Timer. When a wait ends, the Timer calls expired, which must neither
-// block nor use the Timer. The error is [context.DeadlineExceeded] if the process has run for the
-// whole timeout, and [ErrOverloaded] if the lag has exceeded [MaxExtension] before that.
+// block nor use the Timer. The error is [ErrOverloaded] if the process was too congested to read a
+// reply, and otherwise [context.DeadlineExceeded].
 func NewTimer(expired func(error)) *Timer { return &Timer{expired: expired} }
 
 // Start begins a wait. It replaces a wait that is still running.
@@ -117,6 +138,17 @@ func (t *Timer) Remaining() time.Duration {
 	return t.budget.remaining(time.Now())
 }
 
+// measure returns the facts of the latest wait. A running step counts as if it ended now.
+func (t *Timer) measure(lastReply time.Time) Wait {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	b := t.budget
+	if t.running {
+		b.record(time.Now())
+	}
+	return b.measure(lastReply)
+}
+
 func (t *Timer) endStep() {
 	// The scheduler prefers the goroutine of a timer. A goroutine whose reply has arrived waits
 	// behind all others, so the measurement must wait there too.
@@ -127,12 +159,13 @@ func (t *Timer) endStep() {
 	if !t.running || now.Before(t.budget.due) { // the step belongs to an earlier wait
 		return
 	}
+	t.budget.record(now)
 	if step := t.budget.next(now); step > 0 {
 		t.timer.Reset(step)
 		return
 	}
 	t.running = false
-	if t.budget.left > 0 {
+	if t.budget.measure(time.Time{}).Overloaded() {
 		t.expired(ErrOverloaded)
 	} else {
 		t.expired(context.DeadlineExceeded)

@@ -15,31 +15,51 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
+const timeout, ms = 500 * time.Millisecond, time.Millisecond
+
+// late makes the steps of c end late. The keys are the numbers of the steps. It returns when c is done.
+func late(c *Context, delays map[int]time.Duration) {
+	for step := 0; c.Err() == nil; step++ {
+		c.timer.mu.Lock()
+		d := time.Until(c.timer.budget.due) + delays[step]
+		c.timer.timer.Reset(d)
+		c.timer.mu.Unlock()
+		time.Sleep(d)
+		synctest.Wait()
+	}
+}
+
+// everyStep returns the delays of a process whose goroutines wait d for a processor.
+func everyStep(d time.Duration) map[int]time.Duration {
+	delays := make(map[int]time.Duration)
+	for step := range steps + 1 {
+		delays[step] = d
+	}
+	return delays
+}
+
 func TestWaitGrowsByItsLag(t *testing.T) {
-	const timeout, ms = 500 * time.Millisecond, time.Millisecond
 	for name, c := range map[string]struct {
-		late       map[int]time.Duration // by step
-		want       time.Duration
-		overloaded bool
+		late map[int]time.Duration
+		want time.Duration
+		err  error
 	}{
-		"no lag":                 {want: timeout},
-		"one pause":              {late: map[int]time.Duration{0: 1000 * ms}, want: 1500 * ms},
-		"throttled":              {late: map[int]time.Duration{1: 80 * ms, 2: 80 * ms, 5: 80 * ms}, want: 740 * ms},
-		"pause in the last step": {late: map[int]time.Duration{9: 1000 * ms}, want: 1500*ms + readTime},
-		"lag beyond the limit":   {late: map[int]time.Duration{0: 1600 * ms, 1: 1600 * ms}, want: timeout + MaxExtension, overloaded: true},
-		"pause beyond the limit": {late: map[int]time.Duration{0: 5000 * ms}, want: 5050*ms + readTime, overloaded: true},
+		"no lag":                 {nil, timeout, context.DeadlineExceeded},
+		"one pause":              {map[int]time.Duration{0: 1000 * ms}, 1500 * ms, context.DeadlineExceeded},
+		"the longest pause":      {map[int]time.Duration{0: MaxExtension}, timeout + MaxExtension, context.DeadlineExceeded},
+		"throttled":              {map[int]time.Duration{1: 80 * ms, 2: 80 * ms, 5: 80 * ms}, 740 * ms, context.DeadlineExceeded},
+		"pause in the last step": {map[int]time.Duration{9: 1000 * ms}, 1500*ms + readTime, context.DeadlineExceeded},
+		"busy":                   {everyStep(400 * ms), 9 * 450 * ms, context.DeadlineExceeded},
+		"congested":              {everyStep(1000 * ms), 5 * 1050 * ms, ErrOverloaded},
+		"pause beyond the limit": {map[int]time.Duration{0: 5000 * ms}, 5050*ms + readTime, ErrOverloaded},
 	} {
 		t.Run(name, func(t *testing.T) {
-			var b budget
-			step := b.start(timeout)
-			start := b.due.Add(-step)
-			now := start
-			for i := 0; step > 0; i++ {
-				now = now.Add(step + c.late[i])
-				step = b.next(now)
-			}
-			require.Equal(t, c.want, now.Sub(start))
-			require.Equal(t, c.overloaded, b.left > 0)
+			synctest.Test(t, func(t *testing.T) {
+				start, ctx := time.Now(), new(Pool).Get(timeout)
+				late(ctx, c.late)
+				require.Equal(t, c.want, time.Since(start))
+				require.Equal(t, c.err, ctx.Err())
+			})
 		})
 	}
 }
@@ -65,16 +85,38 @@ func TestContextWithoutLagIsAnOrdinaryTimeout(t *testing.T) {
 	})
 }
 
+// A pausedConn imitates a process that is paused in each read. The runtime then reports the deadline,
+// although data can have arrived.
+type pausedConn struct {
+	net.Conn
+	pauses []time.Duration
+}
+
+func (c *pausedConn) Read(p []byte) (int, error) {
+	if len(c.pauses) > 0 {
+		time.Sleep(c.pauses[0])
+		c.pauses = c.pauses[1:]
+	}
+	return c.Conn.Read(p)
+}
+
 func TestConnReadsAReplyThatArrivedDuringAPause(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		client, server := net.Pipe()
-		conn := NewConn(client)
-		require.NoError(t, conn.SetReadDeadline(time.Now().Add(time.Second)))
-		go func() { _, _ = server.Write([]byte("x")) }()
-		time.Sleep(time.Minute)
-		_, err := io.ReadFull(conn, make([]byte, 1))
-		require.NoError(t, err)
-	})
+	for name, pauses := range map[string][]time.Duration{
+		"one pause":                      {time.Minute},
+		"another pause in the last step": {time.Minute, time.Minute},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				client, server := net.Pipe()
+				defer server.Close()
+				conn := NewConn(&pausedConn{client, pauses})
+				require.NoError(t, conn.SetReadDeadline(time.Now().Add(time.Second)))
+				go func() { _, _ = server.Write([]byte("x")) }()
+				_, err := io.ReadFull(conn, make([]byte, 1))
+				require.NoError(t, err)
+			})
+		})
+	}
 }
 
 func TestConnWithoutLagKeepsItsDeadlines(t *testing.T) {

@@ -120,7 +120,7 @@ func (ls *lease) attempt(ctx context.Context, maxWait time.Duration) (acquireRes
 		select {
 		case <-done:
 		case <-timeout.Done():
-			if timeout.Err() == lag.ErrOverloaded {
+			if ctx.Err() == nil && lag.Measure(timeout, time.Now().Add(-l.backend.silence(ls))).Overloaded() {
 				return r, errOverloaded
 			}
 			return r, cmp.Or(context.Cause(ctx), errStillHeld)

@@ -203,7 +203,7 @@ func newProber(srv *Server) *prober {
 	return p
 }
 
-// probe returns nil if the server is alive, or if a failing hook hides its state.
+// probe returns nil if the server is alive, or if overload or a failing hook hides its state.
 func (p *prober) probe() error {
 	start := time.Now()
 	err := p.send()
@@ -211,7 +211,7 @@ func (p *prober) probe() error {
 		err = p.send() // a single connection may have been closed
 	}
 	switch {
-	case errors.Is(err, lag.ErrOverloaded) && lag.Congested():
+	case errors.Is(err, lag.ErrOverloaded):
 		return nil
 	case wire.IsLocal(err) && err != wire.ErrRestarted:
 		return err

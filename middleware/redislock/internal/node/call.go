@@ -128,28 +128,22 @@ func (srv *Server) reportWorst(ctx context.Context, calls []*Call) {
 
 // execWithin is exec with a timeout. It returns the time that it took, without the lag.
 func (srv *Server) execWithin(client redisconn.Sender, timeout time.Duration, calls []*Call) time.Duration {
-	start, ctx := time.Now(), srv.timeouts.Get(timeout)
+	ctx := srv.timeouts.Get(timeout)
 	defer srv.timeouts.Put(ctx)
 	srv.exec(ctx, client, calls)
-	spent := timeout - ctx.Remaining()
 	for _, c := range calls {
-		c.Err = srv.blameLag(c.Err, start, spent)
+		c.Err = srv.blame(ctx, c.Err)
 	}
-	return spent
+	return timeout - ctx.Remaining()
 }
 
-// blameLag turns a timeout into overload if the process has lagged, and the server has replied to
-// other calls in the second half of the wait. Earlier replies can be the last ones before an
-// outage. spent is the time since start without the lag.
-func (srv *Server) blameLag(err error, start time.Time, spent time.Duration) error {
-	if wire.IsUnreachable(err) && lagged(start, spent) && srv.Silence() < time.Since(start)/2 {
-		return lag.ErrOverloaded
+// blame replaces err with lag.ErrOverloaded if overload explains why the call with ctx got no reply.
+func (srv *Server) blame(ctx context.Context, err error) error {
+	if !wire.IsUnreachable(err) {
+		return err
 	}
-	return err
+	return lag.Measure(ctx, srv.lastReply.time()).Blame(err)
 }
-
-// lagged reports whether the process has lagged noticeably. spent is the time since start without the lag.
-func lagged(start time.Time, spent time.Duration) bool { return time.Since(start)-spent > minLag }
 
 // exec makes one attempt at each of the calls, of which there must be at least one.
 func (srv *Server) exec(ctx context.Context, client redisconn.Sender, calls []*Call) {
@@ -284,7 +278,7 @@ func (b *batcher) send(calls []*Call) {
 	if wait := limits.Step / 5; timedOut && elapsed+wait < limits.Call && b.server.Breaker.serverResponds(wait) {
 		calls, _, unreachable = b.attempt(&elapsed, calls)
 	}
-	b.lagging.Store(lagged(start, elapsed))
+	b.lagging.Store(time.Since(start)-elapsed > minLag)
 	if unreachable != nil {
 		b.server.Breaker.RecordFailure(start, unreachable) // before the next batch is taken
 	}
@@ -331,14 +325,14 @@ func (b *batcher) prepare(op Op, elapsed *time.Duration) (time.Duration, error) 
 	if (op != OpAcquire && op != OpInterrupt) || srv.restartChecked() {
 		return timeout, nil
 	}
-	start, first := time.Now(), srv.restarts.checkedAt.Load() == neverChecked
+	first := srv.restarts.checkedAt.Load() == neverChecked
 	ctx := srv.timeouts.Get(timeout)
 	defer srv.timeouts.Put(ctx)
 	err := srv.CheckRestart(ctx)
 	left := ctx.Remaining()
 	*elapsed += timeout - left
 	if err != nil || first {
-		return timeout, srv.blameLag(err, start, timeout-left)
+		return timeout, srv.blame(ctx, err)
 	}
 	return max(left, min(timeout, srv.env.Timeouts.Step)), nil
 }
