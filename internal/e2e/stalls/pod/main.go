@@ -1,10 +1,13 @@
 // Command pod is the service that the tests of package stalls pause, throttle and overload. Its
-// Locker has the default options.
+// Locker has the default options. A guard is plain, chat, payments or webhook, each with a
+// fallback, or budget, which is preset.Chat with a budget.
 //
-//	POST /plain/{key}     a plain guard with a fallback
-//	POST /chat/{key}      preset.Chat with a budget; it relays an answer through OpenAI's SDK
-//	POST /unguarded/{key} the same handler without a guard
-//	POST /spin?n=&for=    keeps n goroutines busy
+//	POST /quick/{guard}/{key}  responds immediately
+//	POST /hold/{guard}/{key}   streams one event, and the last one after /finish
+//	POST /relay/{guard}/{key}  relays an answer through OpenAI's SDK
+//	POST /backlog?for=         makes the handlers of /hold write without a pause
+//	POST /finish               ends the handlers of /hold
+//	POST /busy?delay=&for=     makes each goroutine wait for a processor; needs GOMAXPROCS=1
 package main
 
 import (
@@ -15,9 +18,7 @@ import (
 	"log"
 	"net"
 	"net/http"
-	"strconv"
 	"strings"
-	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/openai/openai-go/v3"
@@ -40,7 +41,8 @@ import (
 var (
 	kind      = flag.String("locker", "redislock", "the Locker's package")
 	addrs     = flag.String("addrs", "", "the Locker's servers, separated by commas")
-	storeAddr = flag.String("store", "", "the Redis of a chat's stores, if the Locker has none")
+	storeAddr = flag.String("store", "", "the Redis for the stores that the Locker does not have")
+	session   = flag.Duration("session", lock.DefaultTTL, "the session timeout of zklock")
 	modelURL  = flag.String("model", "", "the URL of the model")
 )
 
@@ -50,18 +52,23 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	key := keyfuncs.PathValue("key")
-	chat, err := newChatGuard(locks, key)
+	guards, err := newGuards(locks)
 	if err != nil {
 		log.Fatal(err)
 	}
-	plain := httplock.New(locks, key, middleware.WithFallback(memlock.New()))
-
-	mux := http.NewServeMux()
-	mux.Handle("POST /plain/{key}", plain(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})))
-	mux.Handle("POST /chat/{key}", httplock.Wrap(chat)(relay(quota.Transport(nil))))
-	mux.Handle("POST /unguarded/{key}", relay(http.DefaultTransport))
-	mux.HandleFunc("POST /spin", spin)
+	mux, streams := http.NewServeMux(), newStreams()
+	for name, guard := range guards {
+		wrap, transport := httplock.Wrap(guard), http.DefaultTransport
+		if name == "budget" {
+			transport = quota.Transport(nil)
+		}
+		mux.Handle("POST /quick/"+name+"/{key}", wrap(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusOK) })))
+		mux.Handle("POST /hold/"+name+"/{key}", wrap(http.HandlerFunc(streams.hold)))
+		mux.Handle("POST /relay/"+name+"/{key}", wrap(relay(transport)))
+	}
+	mux.HandleFunc("POST /backlog", streams.startBacklog)
+	mux.HandleFunc("POST /finish", streams.finish)
+	mux.HandleFunc("POST /busy", delayGoroutines)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		log.Fatal(err)
@@ -80,12 +87,16 @@ func openLocker(kind string, addrs []string) (lock.Locker, error) {
 		return redislock.New(clients[0])
 	case "redislock-quorum":
 		return redislock.NewQuorum(clients)
+	case "redislock-cluster":
+		return redislock.New(newCluster(addrs))
+	case "redsynclock-cluster":
+		return redsynclock.New(newCluster(addrs))
 	case "redsynclock":
 		return redsynclock.New(clients[0])
 	case "redsynclock-quorum":
 		return redsynclock.NewQuorum(clients)
 	case "zklock":
-		return zklock.New(addrs)
+		return zklock.New(addrs, zklock.WithSessionTimeout(*session))
 	case "pglock":
 		pool, err := pgxpool.New(context.Background(), addrs[0])
 		if err != nil {
@@ -96,18 +107,46 @@ func openLocker(kind string, addrs []string) (lock.Locker, error) {
 	return nil, fmt.Errorf("unknown Locker %q", kind)
 }
 
-func newChatGuard(locks lock.Locker, key keyfuncs.Func) (_ *middleware.Guard, err error) {
-	config, store := preset.ChatConfig{User: key, Session: key}, locks
-	if *storeAddr != "" {
-		store, err = openLocker("redislock", []string{*storeAddr})
-		config.Store = store
+// newCluster divides the hash slots between independent servers. Unlike the nodes of a real Cluster,
+// those can be behind proxies.
+func newCluster(addrs []string) *redis.ClusterClient {
+	const slots = 1 << 14
+	var ranges []redis.ClusterSlot
+	for i, addr := range addrs {
+		ranges = append(ranges, redis.ClusterSlot{Start: i * slots / len(addrs), End: (i+1)*slots/len(addrs) - 1, Nodes: []redis.ClusterNode{{Addr: addr}}})
 	}
+	return redis.NewClusterClient(&redis.ClusterOptions{ClusterSlots: func(context.Context) ([]redis.ClusterSlot, error) { return ranges, nil }})
+}
+
+func newGuards(locks lock.Locker) (map[string]*middleware.Guard, error) {
+	streams, records := locks, locks
+	if *storeAddr != "" {
+		store, err := openLocker("redislock", []string{*storeAddr})
+		if err != nil {
+			return nil, err
+		}
+		streams = store
+		if *kind == "zklock" {
+			records = store
+		}
+	}
+	key, fallback := keyfuncs.PathValue("key"), middleware.WithFallback(memlock.New())
 	monthly := func(*http.Request) []quota.Limit { return []quota.Limit{quota.Tokens(1e6, quota.PerMonth(nil))} }
-	budget, budgetErr := quota.For(store, []quota.Scope{{Name: "user", Subject: key, Limits: monthly}}, quota.WithTransport())
-	if err := errors.Join(err, budgetErr); err != nil {
+	budget, err := quota.For(streams, []quota.Scope{{Name: "user", Subject: key, Limits: monthly}}, quota.WithTransport())
+	if err != nil {
 		return nil, err
 	}
-	return preset.Chat(locks, config, middleware.WithQuota(budget))
+	chat := preset.ChatConfig{User: key, Session: key, Store: streams}
+	webhook := preset.WebhookConfig{Source: "shop", EventID: key, Verify: func(*http.Request, []byte) error { return nil }, Store: records}
+
+	guards := make(map[string]*middleware.Guard)
+	var errs [5]error
+	guards["plain"], errs[0] = middleware.NewGuard(locks, key, fallback)
+	guards["chat"], errs[1] = preset.Chat(locks, chat, fallback)
+	guards["budget"], errs[2] = preset.Chat(locks, chat, middleware.WithQuota(budget))
+	guards["payments"], errs[3] = preset.Payments(locks, preset.PaymentsConfig{User: key, Resource: key, Store: records}, fallback)
+	guards["webhook"], errs[4] = preset.Webhook(locks, webhook, fallback)
+	return guards, errors.Join(errs[:]...)
 }
 
 func relay(transport http.RoundTripper) http.HandlerFunc {
@@ -131,17 +170,5 @@ func relay(transport http.RoundTripper) http.HandlerFunc {
 		if stream.Err() == nil {
 			fmt.Fprint(w, "data: [DONE]\n\n")
 		}
-	}
-}
-
-func spin(_ http.ResponseWriter, r *http.Request) {
-	n, _ := strconv.Atoi(r.FormValue("n"))
-	d, _ := time.ParseDuration(r.FormValue("for"))
-	end := time.Now().Add(d)
-	for range n {
-		go func() {
-			for time.Now().Before(end) {
-			}
-		}()
 	}
 }
