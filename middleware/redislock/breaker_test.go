@@ -190,7 +190,8 @@ func TestRecoveryIsReportedWithoutTraffic(t *testing.T) {
 		f.heal()
 		over := time.Now()
 		recovered := guardtest.Await[lock.BackendRecovered](t, seen)
-		require.WithinRange(t, time.Now(), over.Add(time.Second), over.Add(2*time.Second))
+		// The first probe after a quiet second reports it. The pauses between probes double, from up to 200 ms.
+		require.WithinRange(t, time.Now(), over.Add(time.Second), over.Add(2*time.Second+200*time.Millisecond))
 		require.Equal(t, "redis at "+f.addr, recovered.Backend)
 		require.Len(t, seen.All(), 2)
 	})
