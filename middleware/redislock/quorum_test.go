@@ -160,7 +160,8 @@ func TestQuorumGrantsNoKeyAfterARestartUntilTheOldLeaseEnds(t *testing.T) {
 		restarted := time.Now()
 		acquire(t, peer, "key", o)
 		require.ErrorIs(t, context.Cause(held.Context()), lock.ErrExpired)
-		require.WithinRange(t, time.Now(), restarted.Add(o.TTL), restarted.Add(o.TTL+5*time.Millisecond))
+		// An attempt between the ends of two grace periods gets only a minority, and pauses for up to 30 ms.
+		require.WithinRange(t, time.Now(), restarted.Add(o.TTL), restarted.Add(o.TTL+35*time.Millisecond))
 	})
 }
 

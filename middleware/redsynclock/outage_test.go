@@ -54,9 +54,12 @@ func TestOutageIs503WithinASecond(t *testing.T) {
 				l, link := connect(t, store, redsynclock.WithObserver(events.Observe))
 				pod := httplock.New(l, keyfuncs.Query("key"), middleware.WithMaxQueue(2))(http.NotFoundHandler())
 
+				link.Delay(time.Millisecond, time.Millisecond)
 				end, start := begin(store, link), time.Now()
-				// Half of the requests overfill the queue of one key. The others have distinct keys.
+				// Half of the requests overfill the queue of one key. The others have distinct keys. They arrive
+				// during the first attempt, because only a write shows that a server is out of memory.
 				concurrently(10, func(i int) {
+					time.Sleep(time.Duration(i) * time.Microsecond)
 					assert.Equal(t, http.StatusServiceUnavailable, post(pod, "/?key="+strconv.Itoa(i%2*i)).Code)
 				})
 				assert.Less(t, time.Since(start), time.Second)
