@@ -66,3 +66,17 @@ test("a program for 0.5.0", async (t) => {
     assert.deepEqual([value, new Set(requests.map(({ key }) => key)).size], ["paid", 1]);
   });
 });
+
+test("a program for 0.6.0", async (t) => {
+  await t.test("an idempotent form pays with one click during a deploy", async (t) => {
+    const pay = async (client) => (await client.fetch(`${site}/pay`, post)).status;
+    const { value, requests } = await simulate(t, [gatewayError(502), silent, json(201, {})], pay, { idempotent: true });
+    assert.deepEqual([value, requests.length, new Set(requests.map(({ key }) => key)).size], [201, 3, 1]);
+  });
+
+  await t.test("a chat without replay sends a message once", async (t) => {
+    const ask = async (client) => (await client.fetch(`${site}/messages`, post)).status;
+    const { value, requests } = await simulate(t, [gatewayError(504)], ask, { ...chat, idempotent: false });
+    assert.deepEqual([value, requests.length], [504, 1]);
+  });
+});

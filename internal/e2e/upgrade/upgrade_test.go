@@ -21,6 +21,7 @@ const (
 	third
 	fourth
 	fifth
+	sixth
 )
 
 var releases = []struct {
@@ -33,6 +34,7 @@ var releases = []struct {
 	third:  {releasetest.Third, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 	fourth: {releasetest.Fourth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 	fifth:  {releasetest.Fifth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	sixth:  {releasetest.Sixth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 }
 
 var (

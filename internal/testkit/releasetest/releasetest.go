@@ -20,6 +20,7 @@ const (
 	Third  = "fc3b53a6013fc5e03a2cac9ef71f5e1dbd283b1a"
 	Fourth = "80a180a4c54dbb521aab89e8d72593740a22ce67"
 	Fifth  = "5a8ad8817229f825e9e6b771b75f304a4ea57354"
+	Sixth  = "b0745caca48bf6368329cf620dfbb0a499e12d9d"
 )
 
 // Build compiles the files of a main package against a commit, and returns the binary.
