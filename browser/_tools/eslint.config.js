@@ -6,4 +6,5 @@ export default [
   js.configs.recommended,
   { languageOptions: { ecmaVersion: 2022, globals: globals["shared-node-browser"] }, rules: { eqeqeq: "error", "prefer-const": "error" } },
   { files: ["examples/**"], languageOptions: { globals: globals.browser } },
+  { files: ["**/*.jsx"], languageOptions: { parserOptions: { ecmaFeatures: { jsx: true } } } },
 ];

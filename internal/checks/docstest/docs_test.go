@@ -15,29 +15,30 @@ import (
 var (
 	goCode  = regexp.MustCompile("(?s)```go\n(.*?)```")
 	code    = regexp.MustCompile("(?s)```.*?```")
+	excerpt = regexp.MustCompile("(?s)```(sql|jsx?|html)\n(.*?)```")
+	indent  = regexp.MustCompile(`\n[ \t]+`)
 	link    = regexp.MustCompile(`\]\(([^)\s]+)\)`)
 	heading = regexp.MustCompile(`(?m)^#+ (.+)$`)
 	dropped = regexp.MustCompile(`[^\p{L}\p{N}_ -]`) // from a heading's anchor
 )
 
 // pages match the documentation.
-var pages = []string{"*.md", "docs/*.md", "docs/*/*.md", "examples/*/*.md", "browser/*.md"}
+var pages = []string{"*.md", "docs/*.md", "docs/*/*.md", "examples/*.md", "examples/*/*.md", "browser/*.md"}
 
 // sources match the files that compile the Go code of the documentation.
-var sources = []string{"internal/checks/docstest/*_test.go", "examples/*/main.go", "internal/e2e/*/docs_test.go", "internal/e2e/guides/*/*.go"}
+var sources = []string{
+	"examples/*/main.go", "examples/chat/*.go", "examples/payments/*.go",
+	"internal/checks/docstest/*_test.go", "internal/e2e/*/docs_test.go", "internal/e2e/guides/*/*.go",
+}
 
 // TestDocs checks that all Go code in the documentation is compiled, and that all links resolve.
 func TestDocs(t *testing.T) {
 	t.Chdir("../../..")
-	var compiled string
-	for _, file := range glob(t, sources...) {
-		source := read(t, file)
-		compiled += "\n" + source + strings.ReplaceAll(source, "\n\t", "\n") // whole declarations and function bodies
-	}
+	compiled := readUnindented(t, sources...)
 	for _, page := range glob(t, pages...) {
 		text := read(t, page)
 		for _, block := range goCode.FindAllStringSubmatch(text, -1) {
-			assert.True(t, strings.Contains(compiled, "\n"+block[1]), "%s: no source file compiles this code:\n%s", page, block[1])
+			assert.True(t, strings.Contains(compiled, unindent(block[1])), "%s: no source file compiles this code:\n%s", page, block[1])
 		}
 		for _, to := range link.FindAllStringSubmatch(code.ReplaceAllString(text, ""), -1) {
 			if strings.Contains(to[1], "://") {
@@ -53,6 +54,32 @@ func TestDocs(t *testing.T) {
 			}
 		}
 	}
+}
+
+// Each example with its own module has a guide. TestDocs checks the Go code of that guide.
+func TestGuidesQuoteTheirExamples(t *testing.T) {
+	t.Chdir("../../..")
+	for _, module := range glob(t, "examples/*/go.mod") {
+		dir := filepath.Dir(module)
+		guide := "docs/guides/" + filepath.Base(dir) + ".md"
+		for _, block := range excerpt.FindAllStringSubmatch(read(t, guide), -1) {
+			extension, quoted := block[1], block[2]
+			files := readUnindented(t, dir+"/*."+extension, dir+"/*/*."+extension)
+			assert.True(t, strings.Contains(files, unindent(quoted)), "%s: no file in %s has this code:\n%s", guide, dir, quoted)
+		}
+	}
+}
+
+// unindent removes the indentation of each line. The result starts with a line break, so it matches only whole lines.
+func unindent(text string) string { return indent.ReplaceAllString("\n"+text, "\n") }
+
+func readUnindented(t *testing.T, patterns ...string) string {
+	t.Helper()
+	var all strings.Builder
+	for _, file := range glob(t, patterns...) {
+		all.WriteString(unindent(read(t, file)))
+	}
+	return all.String()
 }
 
 // anchors returns the anchors that GitHub gives to the headings of a page.

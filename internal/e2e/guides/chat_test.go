@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -23,14 +22,11 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-const (
-	chatProgram = "github.com/reqlock/reqlock/internal/e2e/guides/chat"
-	message     = `{"id":"1","text":"one two three four five six"}`
-)
+const message = `{"id":"1","text":"one two three four five six"}`
 
 func TestChatGuide(t *testing.T) {
 	srv := redistest.Start(t)
-	binary, redis := proctest.Build(t, chatProgram), "REDIS_ADDR="+srv.Addr()
+	binary, redis := buildExample(t, "chat"), "REDIS_ADDR="+srv.Addr()
 	a, b := startPod(t, binary, redis), startPod(t, binary, redis)
 
 	t.Run("double click", func(t *testing.T) {
@@ -70,9 +66,9 @@ func TestChatGuide(t *testing.T) {
 func TestChatGuideOnRedsync(t *testing.T) {
 	dir := t.TempDir()
 	main, overlay := filepath.Join(dir, "main.go"), filepath.Join(dir, "overlay.json")
-	require.NoError(t, os.WriteFile(main, []byte(strings.ReplaceAll(read(t, "chat/main.go"), "redislock", "redsynclock")), 0o600))
-	require.NoError(t, os.WriteFile(overlay, fmt.Appendf(nil, `{"Replace":{"chat/main.go":%q}}`, main), 0o600))
-	binary, redis := proctest.Build(t, chatProgram, "-overlay", overlay), "REDIS_ADDR="+redistest.Start(t).Addr()
+	require.NoError(t, os.WriteFile(main, []byte(strings.ReplaceAll(read(t, examplePath("chat/main.go")), "redislock", "redsynclock")), 0o600))
+	require.NoError(t, os.WriteFile(overlay, fmt.Appendf(nil, `{"Replace":{"main.go":%q}}`, main), 0o600))
+	binary, redis := buildExample(t, "chat", "-overlay", overlay), "REDIS_ADDR="+redistest.Start(t).Addr()
 	a, b := startPod(t, binary, redis), startPod(t, binary, redis)
 	checkRetryReloadAndStop(t, a, b)
 	a.WaitFor("shares answers only within a pod")

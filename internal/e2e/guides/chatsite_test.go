@@ -25,7 +25,6 @@ import (
 
 	"github.com/reqlock/reqlock/internal/e2e/chromium"
 	"github.com/reqlock/reqlock/internal/testkit"
-	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
 
@@ -68,7 +67,7 @@ func startSite(t *testing.T, path string, bundle []byte) *site {
 	s := &site{t: t, redis: redistest.Start(t), calls: make(chan modelCall, 8), routes: http.NewServeMux()}
 	model := serve(t, http.HandlerFunc(s.serveModel))
 	for i := range s.pods {
-		s.pods[i] = startPod(t, proctest.Build(t, chatProgram), "REDIS_ADDR="+s.redis.Addr(), "OPENAI_BASE_URL="+model.URL, "OPENAI_API_KEY=test")
+		s.pods[i] = startPod(t, buildExample(t, "chat"), "REDIS_ADDR="+s.redis.Addr(), "OPENAI_BASE_URL="+model.URL, "OPENAI_API_KEY=test")
 	}
 	s.routes.HandleFunc("/usechat", func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(w, `<!doctype html><div id="root"></div><script type="module" src="/app.js"></script>`)
@@ -209,13 +208,14 @@ func (b *cuttingBody) Read(p []byte) (int, error) {
 // bundleUseChat builds the React page around the guide's chat.js. Without --minify, esbuild selects React's
 // development build, in which StrictMode runs each effect twice. The banner silences React's hint about its tools.
 func bundleUseChat(t *testing.T) []byte {
-	const dir = "testdata/usechat"
-	if _, err := os.Stat(dir + "/node_modules"); err != nil {
-		testkit.Missing(t, "the npm packages are not installed: run npm ci in internal/e2e/guides/"+dir)
+	modules := absolute(t, examplePath("chat/react/node_modules"))
+	if _, err := os.Stat(modules); err != nil {
+		testkit.Missing(t, "the npm packages are not installed: run npm ci in examples/chat/react")
 	}
-	cmd := exec.Command("node_modules/.bin/esbuild", "app.jsx", "--bundle", "--format=esm", "--jsx=automatic",
-		"--alias:reqlock=../../../../../browser/reqlock.js", "--banner:js=window.__REACT_DEVTOOLS_GLOBAL_HOOK__ = { isDisabled: true };")
-	cmd.Dir, cmd.Stderr = dir, t.Output()
+	cmd := exec.Command(modules+"/.bin/esbuild", "testdata/usechat.jsx", "--bundle", "--format=esm", "--jsx=automatic",
+		"--banner:js=window.__REACT_DEVTOOLS_GLOBAL_HOOK__ = { isDisabled: true };")
+	cmd.Env = append(os.Environ(), "NODE_PATH="+modules)
+	cmd.Stderr = t.Output()
 	bundle, err := cmd.Output()
 	require.NoError(t, err)
 	return bundle

@@ -20,6 +20,8 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
 
+const checkout = "../../.."
+
 func read(t *testing.T, path string) string {
 	t.Helper()
 	text, err := os.ReadFile(path)
@@ -30,29 +32,22 @@ func read(t *testing.T, path string) string {
 // codeBlocks returns the code blocks of a guide in the given language.
 func codeBlocks(t *testing.T, guide, language string) (blocks []string) {
 	t.Helper()
-	for _, match := range regexp.MustCompile("(?s)```"+language+"\n(.*?)```").FindAllStringSubmatch(read(t, "../../../docs/guides/"+guide), -1) {
+	for _, match := range regexp.MustCompile("(?s)```"+language+"\n(.*?)```").FindAllStringSubmatch(read(t, checkout+"/docs/guides/"+guide), -1) {
 		blocks = append(blocks, match[1])
 	}
 	require.NotEmpty(t, blocks)
 	return blocks
 }
 
-// The tests run the files, so a guide must show each of them whole.
-func TestGuidesShowTheirFiles(t *testing.T) {
-	for name, extra := range map[string][]string{
-		"chat":     {"testdata/usechat/chat.js", "testdata/usechat/Conversation.jsx"},
-		"payments": nil,
-	} {
-		guide := read(t, "../../../docs/guides/"+name+".md")
-		files, err := filepath.Glob(name + "/*")
-		require.NoError(t, err)
-		for _, file := range append(files, extra...) {
-			source := strings.TrimPrefix(read(t, file), "// Chat is the program of docs/guides/chat.md.\n")
-			assert.True(t, strings.Contains(guide, "\n"+source+"```\n"), "the guide does not show %s", file)
-			assert.Contains(t, guide, "`"+filepath.Base(file)+"`")
-		}
-		assert.NotContains(t, guide, "reqlock/internal")
-	}
+// examplePath returns the path of a file or directory below examples.
+func examplePath(elements ...string) string {
+	return filepath.Join(checkout, "examples", filepath.Join(elements...))
+}
+
+// buildExample compiles the module examples/NAME, and returns the path of the binary.
+func buildExample(t *testing.T, name string, flags ...string) string {
+	t.Helper()
+	return proctest.BuildIn(t, examplePath(name), ".", flags...)
 }
 
 type pod struct {

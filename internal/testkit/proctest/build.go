@@ -40,7 +40,13 @@ var binDir = sync.OnceValues(func() (string, error) {
 // removed when the test binary ends.
 func Build(t testing.TB, pkg string, flags ...string) string {
 	t.Helper()
-	key := strings.Join(append([]string{pkg}, flags...), "\x00")
+	return BuildIn(t, ".", pkg, flags...)
+}
+
+// BuildIn is like Build, but compiles pkg in the module with the given directory.
+func BuildIn(t testing.TB, module, pkg string, flags ...string) string {
+	t.Helper()
+	key := strings.Join(append([]string{module, pkg}, flags...), "\x00")
 	builds.mu.Lock()
 	build := builds.done[key]
 	if build == nil {
@@ -48,7 +54,7 @@ func Build(t testing.TB, pkg string, flags ...string) string {
 			builds.done = make(map[string]func() (string, error))
 		}
 		n := len(builds.done)
-		build = sync.OnceValues(func() (string, error) { return compile(n, pkg, flags) })
+		build = sync.OnceValues(func() (string, error) { return compile(n, module, pkg, flags) })
 		builds.done[key] = build
 	}
 	builds.mu.Unlock()
@@ -59,13 +65,13 @@ func Build(t testing.TB, pkg string, flags ...string) string {
 	return bin
 }
 
-func compile(n int, pkg string, flags []string) (string, error) {
+func compile(n int, module, pkg string, flags []string) (string, error) {
 	dir, err := binDir()
 	if err != nil {
 		return "", err
 	}
-	bin := filepath.Join(dir, fmt.Sprint(n), filepath.Base(pkg))
-	args := append([]string{"build", "-o", bin, "-buildvcs=false", "-ldflags=-s -w"}, flags...) // Debug data doubles the time.
+	bin := filepath.Join(dir, fmt.Sprint(n), filepath.Base(filepath.Join(module, pkg)))
+	args := append([]string{"build", "-C", module, "-o", bin, "-buildvcs=false", "-ldflags=-s -w"}, flags...) // Debug data doubles the time.
 	if out, err := exec.Command("go", append(args, pkg)...).CombinedOutput(); err != nil {
 		return "", fmt.Errorf("%w\n%s", err, out)
 	}

@@ -5,8 +5,8 @@ import { StrictMode } from "react";
 import { flushSync } from "react-dom";
 import { createRoot } from "react-dom/client";
 import { createClient } from "reqlock";
-import { Conversation } from "./Conversation.jsx";
-import { openChat, textOf } from "./chat.js";
+import { Conversation } from "../../../../examples/chat/react/Conversation.jsx";
+import { openChat, textOf } from "../../../../examples/chat/react/chat.js";
 
 // openToolChat has a tool that runs in the browser. The guide's server has no tools.
 function openToolChat() {
