@@ -1,6 +1,7 @@
 package main
 
 import (
+	"embed"
 	"net/http"
 	"time"
 
@@ -18,6 +19,9 @@ const maxAnswer = 5 * time.Minute
 
 var user = ginlock.Value("user")
 
+//go:embed index.html page.js
+var page embed.FS
+
 func newRouter(locks lock.Locker, s *service, limits ...middleware.Option) (http.Handler, error) {
 	// The prefix keeps chat 7 apart from other kinds of key, such as order 7.
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
@@ -28,7 +32,9 @@ func newRouter(locks lock.Locker, s *service, limits ...middleware.Option) (http
 	}
 	router := gin.New()
 	router.Use(gin.Recovery(), ginlock.QuietAborts()) // A stopped answer is not a crash.
-	router.GET("/", servePage)
+	files := gin.WrapH(http.FileServerFS(page))
+	router.GET("/", files)
+	router.GET("/page.js", files)
 	router.GET("/reqlock.js", gin.WrapF(browser.ServeScript))
 
 	chats := router.Group("/chats/:chat", authenticate)

@@ -1,11 +1,12 @@
-// Chat is the program of docs/guides/chat.md.
+// Chat is a chat service on gin and OpenAI's SDK that runs on any number of pods.
+// docs/guides/chat.md explains it.
 package main
 
 import (
-	"cmp"
 	"context"
-	_ "embed"
+	"fmt"
 	"log"
+	"net"
 	"net/http"
 	"os"
 	"os/signal"
@@ -26,7 +27,11 @@ func main() {
 }
 
 func run() error {
-	rdb := redis.NewClient(&redis.Options{Addr: cmp.Or(os.Getenv("REDIS_ADDR"), "localhost:6379")})
+	cfg, err := loadConfig()
+	if err != nil {
+		return err
+	}
+	rdb := redis.NewClient(&redis.Options{Addr: cfg.redisAddr})
 	defer rdb.Close()
 	locks, err := redislock.New(rdb)
 	if err != nil {
@@ -37,29 +42,34 @@ func run() error {
 	if err != nil {
 		return err
 	}
-	router, err := newRouter(locks, &service{redisHistory{rdb}, newModel()}, limits...)
+	router, err := newRouter(locks, &service{history: redisHistory{rdb}, model: newModel(cfg)}, limits...)
 	if err != nil {
 		return err
 	}
+	return serve(cfg.addr, router)
+}
 
-	srv := &http.Server{Addr: cmp.Or(os.Getenv("ADDR"), "localhost:8080"), Handler: router, ReadTimeout: time.Minute}
+// serve handles requests until the process gets a signal, and then lets the running answers finish.
+func serve(addr string, handler http.Handler) error {
+	listener, err := net.Listen("tcp", addr)
+	if err != nil {
+		return fmt.Errorf("%w; set ADDR to a free address, such as localhost:8090", err)
+	}
+	srv := &http.Server{Handler: handler, ReadTimeout: time.Minute}
 	signalled, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	failed := make(chan error, 1)
-	go func() { failed <- srv.ListenAndServe() }()
-	log.Print("serving on ", srv.Addr)
+	go func() { failed <- srv.Serve(listener) }()
+	log.Printf("serving on http://%s/", listener.Addr())
 	select {
 	case err := <-failed:
 		return err
 	case <-signalled.Done():
 	}
+	stop() // A second signal ends the process immediately.
+	log.Print("shutting down after the running answers")
 	// The extra minute covers the waits for the key and for a slot.
 	ctx, cancel := context.WithTimeout(context.Background(), maxAnswer+time.Minute)
 	defer cancel()
 	return srv.Shutdown(ctx)
 }
-
-//go:embed index.html
-var page []byte
-
-func servePage(c *gin.Context) { c.Data(http.StatusOK, "text/html; charset=utf-8", page) }

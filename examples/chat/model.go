@@ -1,13 +1,7 @@
 package main
 
 import (
-	"encoding/json"
-	"fmt"
 	"net/http"
-	"net/http/httptest"
-	"os"
-	"strings"
-	"time"
 
 	"github.com/openai/openai-go/v3"
 	"github.com/openai/openai-go/v3/option"
@@ -17,12 +11,13 @@ import (
 
 const modelName = "gpt-4.1-mini"
 
-func newModel() openai.Client {
-	opts := []option.RequestOption{option.WithHTTPClient(&http.Client{Transport: quota.Transport(nil)})}
-	if os.Getenv("OPENAI_API_KEY") == "" {
-		opts = append(opts, option.WithBaseURL(httptest.NewServer(http.HandlerFunc(fakeModel)).URL))
-	}
-	return openai.NewClient(opts...)
+// newModel returns a client that charges each call to the budget of the request's user.
+func newModel(cfg config) openai.Client {
+	return openai.NewClient(
+		option.WithAPIKey(cfg.modelKey),
+		option.WithBaseURL(cfg.modelURL),
+		option.WithHTTPClient(&http.Client{Transport: quota.Transport(nil)}),
+	)
 }
 
 func prompt(messages []message) openai.ChatCompletionNewParams {
@@ -35,25 +30,4 @@ func prompt(messages []message) openai.ChatCompletionNewParams {
 		}
 	}
 	return params
-}
-
-// fakeModel slowly repeats the last message, in the format of OpenAI's API.
-func fakeModel(w http.ResponseWriter, r *http.Request) {
-	var body struct{ Messages []struct{ Content string } }
-	if json.NewDecoder(r.Body).Decode(&body) != nil || len(body.Messages) == 0 {
-		http.Error(w, "no messages", http.StatusBadRequest)
-		return
-	}
-	w.Header().Set("Content-Type", "text/event-stream")
-	words := strings.Fields(body.Messages[len(body.Messages)-1].Content)
-	for _, word := range words {
-		time.Sleep(500 * time.Millisecond)
-		text, _ := json.Marshal(word + " ")
-		fmt.Fprintf(w, `data: {"choices":[{"delta":{"content":%s}}]}`+"\n\n", text)
-		if http.NewResponseController(w).Flush() != nil {
-			return
-		}
-	}
-	fmt.Fprintf(w, `data: {"choices":[{"finish_reason":"stop"}],"usage":{"prompt_tokens":%d,"completion_tokens":%[1]d}}`+
-		"\n\ndata: [DONE]\n\n", len(words))
 }

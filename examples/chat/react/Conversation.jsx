@@ -2,7 +2,21 @@ import { useChat } from "@ai-sdk/react";
 import { useEffect, useRef, useState } from "react";
 import { openChat, textOf } from "./chat.js";
 
-export function Conversation({ id, headers }) {
+/** @import { Options, ReqlockError } from "reqlock" */
+/** @import { SavedMessage } from "./chat.js" */
+
+/** @param {ReqlockError} error */
+function describe({ code, message }) {
+  if (code === "interrupted") return "Stopped.";
+  if (code === "insufficient_quota" || code === "bad_response") return message;
+  return "The answer failed. Please try again.";
+}
+
+/**
+ * Conversation shows one chat. Render it with key={id}, because it opens the chat only once.
+ * @param {{ id: string, headers?: Options["headers"] }} props
+ */
+export function Conversation({ id, headers = {} }) {
   const [text, setText] = useState("");
   const [busy, setBusy] = useState(true);
   const [notice, setNotice] = useState("");
@@ -17,33 +31,42 @@ export function Conversation({ id, headers }) {
 
   // A question stays in the field, also after a reload, until the history has it.
   const storageKey = `unsent:${id}`;
-  const unsent = () => JSON.parse(sessionStorage.getItem(storageKey));
+  /** @type {() => { id: string, text: string } | null} */
+  const unsent = () => JSON.parse(sessionStorage.getItem(storageKey) ?? "null");
+
+  /** @param {SavedMessage[]} saved */
   function onHistory(saved) {
     const question = unsent();
-    if (!saved.some((message) => message.id === question?.id)) return;
+    if (!question || !saved.some((message) => message.id === question.id)) return;
     setText((typed) => (typed === question.text ? "" : typed));
     sessionStorage.removeItem(storageKey);
   }
 
+  /**
+   * @param {Promise<void>} request
+   * @returns {Promise<void>}
+   */
   async function show(request) {
     setBusy(true);
     setNotice("");
+    /** @type {ReqlockError | undefined} */
     const error = await request.then(() => chat.error, (error) => error);
     if (error?.name === "AbortError") return;
     if (error?.code === "network" || error?.code === "stream_gone") return show(load());
     if (error) {
-      const texts = { interrupted: "Stopped.", insufficient_quota: error.message, bad_response: error.message };
-      setNotice(texts[error.code] ?? "The answer failed. Please try again.");
+      setNotice(describe(error));
     } else if (unsent()) {
       setNotice((shown) => shown || "Your message was not sent. Please send it again.");
     }
     setBusy(false);
   }
 
+  /** @param {import("react").SyntheticEvent} event */
   function send(event) {
     event.preventDefault();
     // A second attempt needs the same ID, so that the client recognises it.
-    const question = unsent()?.text === text ? unsent() : { id: chat.generateId(), text };
+    const previous = unsent();
+    const question = previous?.text === text ? previous : { id: chat.generateId(), text };
     sessionStorage.setItem(storageKey, JSON.stringify(question));
     chat.messages = messages.filter((message) => message.id !== question.id);
     show(chat.sendMessage({ id: question.id, parts: [{ type: "text", text }] }));
@@ -56,7 +79,13 @@ export function Conversation({ id, headers }) {
     return disconnect;
   }, []);
 
-  const onStop = () => stop().then(() => setNotice("Stopped."), () => setNotice("The answer could not be stopped."));
+  function onStop() {
+    stop().then(
+      () => setNotice("Stopped."),
+      () => setNotice("The answer could not be stopped."),
+    );
+  }
+
   return (
     <form onSubmit={send}>
       <div id="log" role="log">{messages.map((m) => <p key={m.id} className={m.role}>{textOf(m)}</p>)}</div>

@@ -2,17 +2,30 @@ import { Chat } from "@ai-sdk/react";
 import { DefaultChatTransport } from "ai";
 import { check, createClient } from "reqlock";
 
-export const textOf = ({ parts }) => parts.map((part) => (part.type === "text" ? part.text : "")).join("");
+/** @import { UIMessage } from "ai" */
+/** @import { Options } from "reqlock" */
+/** @typedef {{ id: string, role: "user" | "assistant", text: string, note?: string }} SavedMessage */
 
-// Call openChat once for each conversation. onHistory receives the messages that the server has saved.
+/** @param {UIMessage} message */
+export function textOf({ parts }) {
+  return parts.map((part) => (part.type === "text" ? part.text : "")).join("");
+}
+
+/**
+ * Call openChat once for each conversation. onHistory receives the messages that the server has saved.
+ * @param {string} id
+ * @param {Pick<Options, "headers" | "onStatus"> & { onHistory?: (messages: SavedMessage[]) => void }} options
+ */
 export function openChat(id, { headers, onStatus, onHistory }) {
   const api = `/chats/${encodeURIComponent(id)}`;
   const client = createClient({ streamURL: `${api}/stream`, stopURL: `${api}/stop`, headers, onStatus });
   const transport = new DefaultChatTransport({
     api: `${api}/messages`,
-    prepareSendMessagesRequest: ({ messages, messageId, trigger }) => ({
-      body: { id: messages.at(-1).id, text: textOf(messages.at(-1)), replace: Boolean(messageId) || trigger === "regenerate-message" },
-    }),
+    prepareSendMessagesRequest({ messages, messageId, trigger }) {
+      const question = messages[messages.length - 1];
+      const replace = Boolean(messageId) || trigger === "regenerate-message";
+      return { body: { id: question.id, text: textOf(question), replace } };
+    },
     prepareReconnectToStreamRequest: () => ({ api: `${api}/stream` }),
     async fetch(url, init) {
       const response = await client.fetch(url, init).then(check);
@@ -23,7 +36,7 @@ export function openChat(id, { headers, onStatus, onHistory }) {
   const chat = new Chat({ id, transport });
   let connection = new AbortController();
 
-  // connect returns a function that disconnects. The answer continues on the server.
+  /** connect returns a function that disconnects. The answer continues on the server. */
   function connect() {
     connection = new AbortController();
     connection.signal.onabort = chat.stop;
@@ -32,11 +45,23 @@ export function openChat(id, { headers, onStatus, onHistory }) {
 
   async function loadHistory() {
     const { signal } = connection;
-    const messages = await (await client.fetch(`${api}/messages`, { signal }).then(check)).json();
+    const response = await client.fetch(`${api}/messages`, { signal }).then(check);
+    /** @type {SavedMessage[]} */
+    const messages = await response.json();
     signal.throwIfAborted();
-    chat.messages = messages.map(({ id, role, text, note = "" }) => ({ id, role, parts: [{ type: "text", text: text + note }] }));
+    chat.messages = messages.map(({ id, role, text, note = "" }) => ({
+      id,
+      role,
+      parts: [{ type: "text", text: text + note }],
+    }));
     onHistory?.(messages);
   }
+
+  async function load() {
+    await loadHistory();
+    await chat.resumeStream();
+  }
+
   const stop = () => Promise.all([chat.stop(), client.stop()]); // chat.stop alone would only disconnect.
-  return { chat, connect, stop, load: () => loadHistory().then(() => chat.resumeStream()) };
+  return { chat, connect, stop, load };
 }

@@ -11,19 +11,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
-
-func TestChatGuideSteps(t *testing.T) {
-	_, pods := runSteps(t, codeBlocks(t, "chat.md", "sh"), copyProgram(t, "chat"), "REDIS_ADDR="+redistest.Start(t).Addr(), "OPENAI_API_KEY=")
-	assert.Contains(t, bodyOf(t, pods[0].send(t, "ann", "GET /", "")), "<title>Chat</title>")
-	assert.Contains(t, bodyOf(t, pods[1].send(t, "ann", "POST /chats/1/messages", `{"id":"1","text":"hello"}`)), "hello")
-}
 
 // copyProgram copies the module examples/NAME out of the checkout. The copy uses the checkout's reqlock.
 func copyProgram(t *testing.T, name string) (dir string) {
@@ -65,12 +58,20 @@ func runSteps(t *testing.T, blocks []string, dir string, env ...string) (output 
 		ports = append(ports, fmt.Sprint(8081+i), port)
 	}
 	ports = append(ports, "localhost:8083", redistest.FreeAddr(t)) // the payment provider
-	cmd := exec.Command(testkit.Program(t, "bash", "apt-get install bash"), "-ec", strings.NewReplacer(ports...).Replace(script))
-	cmd.Dir, cmd.Env = dir, append(append(os.Environ(), env...), "no_proxy=localhost")
-	shell := proctest.Start(t, cmd)
-	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute) // The steps compile a program.
-	defer cancel()
-	_, err := shell.Await(ctx, "all steps have run")
-	require.NoError(t, err)
+	shell := startShell(t, dir, strings.NewReplacer(ports...).Replace(script), "all steps have run", append(env, "no_proxy=localhost")...)
 	return shell.Output(), pods
+}
+
+// startShell starts a script in dir, and waits until it has printed the awaited text.
+func startShell(t *testing.T, dir, script, awaited string, env ...string) *proctest.Process {
+	t.Helper()
+	cmd := exec.Command(testkit.Program(t, "bash", "apt-get install bash"), "-ec", script)
+	cmd.Dir = dir
+	cmd.Env = append(os.Environ(), env...)
+	shell := proctest.Start(t, cmd)
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute) // The script can compile a program.
+	defer cancel()
+	_, err := shell.Await(ctx, awaited)
+	require.NoError(t, err)
+	return shell
 }

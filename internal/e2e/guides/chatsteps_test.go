@@ -1,0 +1,79 @@
+package guides_test
+
+import (
+	"net/http"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/proctest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+)
+
+// chatStep returns the first shell block of the chat guide that contains text.
+func chatStep(t *testing.T, text string) string {
+	t.Helper()
+	for _, block := range codeBlocks(t, "chat.md", "sh") {
+		if strings.Contains(block, text) {
+			return block
+		}
+	}
+	t.Fatalf("no step of the guide contains %q", text)
+	return ""
+}
+
+func TestChatStartsWithOneCommand(t *testing.T) {
+	testkit.Program(t, "curl", "apt-get install curl")
+	addr := redistest.FreeAddr(t)
+	shell := startShell(t, checkout, chatStep(t, "run .\n"), "serving on http://"+addr, "ADDR="+addr, "REDIS_ADDR=", "OPENAI_API_KEY=")
+	assert.Contains(t, shell.Output(), "embedded Redis")
+	assert.Contains(t, shell.Output(), "simulated model")
+
+	requests := strings.ReplaceAll(chatStep(t, "curl"), "localhost:8080", addr)
+	curl := startShell(t, checkout, requests, "Idempotency-Replayed: true", "no_proxy=*")
+	require.Zero(t, curl.ExitCode())
+	assert.Equal(t, 2, strings.Count(curl.Output(), "[DONE]"))
+	assert.Equal(t, 1, strings.Count(shell.Output(), "the model was called"))
+
+	p := pod{shell, addr}
+	checkRetryReloadAndStop(t, p, p)
+	assert.NotRegexp(t, "WARN|ERROR|panic", shell.Output())
+}
+
+func TestChatStepsStartTwoPods(t *testing.T) {
+	step := strings.ReplaceAll(chatStep(t, "localhost:8082"), "localhost:6379", redistest.Start(t).Addr())
+	_, pods := runSteps(t, []string{step}, checkout, "OPENAI_API_KEY=")
+	bodyOf(t, pods[0].send(t, "ann", "POST /chats/1/messages", `{"id":"1","text":"hello"}`))
+	assert.Contains(t, bodyOf(t, pods[1].send(t, "ann", "GET /chats/1/messages", "")), "hello")
+}
+
+func TestChatCopyRunsWithoutTheDemo(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), "mychat")
+	step := strings.ReplaceAll(chatStep(t, "rm demo.go"), "../mychat", dir)
+	startShell(t, checkout, step+"echo the copy is built", "the copy is built")
+	binary := filepath.Join(dir, "mychat")
+
+	s := &site{t: t, calls: make(chan modelCall, 1)}
+	model := serve(t, http.HandlerFunc(s.serveModel))
+	env := []string{"REDIS_ADDR=" + redistest.Start(t).Addr(), "OPENAI_BASE_URL=" + model.URL}
+
+	cmd := exec.Command(binary)
+	cmd.Env = env
+	withoutKey := proctest.Start(t, cmd)
+	withoutKey.WaitFor("set OPENAI_API_KEY")
+	assert.Equal(t, 1, withoutKey.ExitCode())
+
+	p := startPod(t, binary, append(env, "OPENAI_API_KEY=test")...)
+	go func() {
+		call := <-s.calls
+		call.finish("an answer")
+	}()
+	assert.Regexp(t, `(?s)an answer.*\[DONE]`, bodyOf(t, p.send(t, "ann", "POST /chats/1/messages", message)))
+	assert.Contains(t, bodyOf(t, p.send(t, "ann", "GET /", "")), "<title>Chat</title>")
+	p.shutDown(t)
+}
