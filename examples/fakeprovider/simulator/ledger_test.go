@@ -1,4 +1,4 @@
-package main
+package simulator_test
 
 import (
 	"encoding/json"
@@ -9,11 +9,13 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/examples/fakeprovider/simulator"
 )
 
 func TestIdempotencyRules(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newProvider(time.Second, 24*time.Hour)
+		p := simulator.New(t.Context(), simulator.Config{Delay: time.Second, KeyLifetime: 24 * time.Hour})
 		send := func(method, target, key string) *httptest.ResponseRecorder {
 			w, r := httptest.NewRecorder(), httptest.NewRequest(method, target, nil)
 			r.Header.Set("Idempotency-Key", key)
