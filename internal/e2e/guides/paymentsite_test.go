@@ -4,13 +4,16 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"fmt"
 	"io"
 	"log"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -26,12 +29,11 @@ import (
 )
 
 const (
-	paymentProgram  = "github.com/reqlock/reqlock/internal/e2e/guides/payments"
 	providerProgram = "github.com/reqlock/reqlock/examples/fakeprovider"
-	webhookSecret   = "whsec_ZGVtby1zZWNyZXQ="
+	webhookSecret   = "whsec_demo"
 )
 
-// A paymentService consists of two pods of the payment guide, their database and their provider.
+// A paymentService consists of two pods of examples/payments, their database and their provider.
 // The pods reach the provider through a proxy, in which a test can hold their calls.
 type paymentService struct {
 	db       string
@@ -39,19 +41,29 @@ type paymentService struct {
 	pods     []pod
 	provider pod
 
-	toHold atomic.Int32 // number of the next calls that the proxy sends to held
-	held   chan *providerCall
+	webhooksTo   atomic.Pointer[pod] // receiver of the provider's events; without one, they are lost
+	providerDown atomic.Bool         // whether every call gets 503
+	held         chan *providerCall
+
+	mu       sync.Mutex
+	sent     []*providerCall // all calls of the pods
+	toHold   int             // number of the next calls to holdPath that the proxy sends to held
+	holdPath *regexp.Regexp
+	lostKeys map[string]bool // Idempotency-Keys whose reply was lost; the SDK's retries are also lost
 }
 
 func startPaymentService(t *testing.T, db string, providerFlags ...string) *paymentService {
-	pgtest.Exec(t, db, codeBlocks(t, "payments.md", "sql")[0])
-	s := &paymentService{db: db, pool: pgtest.Pool(t, db), held: make(chan *providerCall, 100)}
-	flags := append([]string{"-listen=127.0.0.1:0", "-delay=0"}, providerFlags...)
-	s.provider = startServer(t, exec.Command(proctest.Build(t, providerProgram), flags...))
+	pgtest.Exec(t, db, read(t, examplePath("payments", "schema.sql")))
+	s := &paymentService{db: db, pool: pgtest.Pool(t, db), held: make(chan *providerCall, 100), lostKeys: map[string]bool{}}
+	webhooks := serve(t, http.HandlerFunc(s.forwardWebhook))
+	flags := append([]string{"-listen=127.0.0.1:0", "-delay=0", "-webhook=" + webhooks.URL + "/webhooks"}, providerFlags...)
+	provider := exec.Command(proctest.Build(t, providerProgram), flags...)
+	provider.Env = []string{"WEBHOOK_SECRET=" + webhookSecret}
+	s.provider = startServer(t, provider)
 	proxy := serve(t, http.HandlerFunc(s.forwardToProvider))
 	for range 2 {
-		s.pods = append(s.pods, startPod(t, proctest.Build(t, paymentProgram),
-			"DATABASE_URL="+db, "WEBHOOK_SECRET="+webhookSecret, "PROVIDER_URL="+proxy.URL))
+		s.pods = append(s.pods, startPod(t, buildExample(t, "payments"),
+			"DATABASE_URL="+db, "WEBHOOK_SECRET="+webhookSecret, "PROVIDER_URL="+proxy.URL, "PROVIDER_KEY=sk_test_123"))
 	}
 	return s
 }
@@ -70,42 +82,84 @@ func proxyTo(p pod) *httputil.ReverseProxy {
 	return proxy
 }
 
-func (s *paymentService) forwardToProvider(w http.ResponseWriter, r *http.Request) {
-	w.Header().Set("Connection", "close") // Otherwise the pod's net/http would hide a lost reply.
-	if s.toHold.Add(-1) < 0 {
-		proxyTo(s.provider).ServeHTTP(w, r)
-		return
+func (s *paymentService) forwardWebhook(w http.ResponseWriter, r *http.Request) {
+	if receiver := s.webhooksTo.Load(); receiver != nil {
+		proxyTo(*receiver).ServeHTTP(w, r)
 	}
+}
+
+func (s *paymentService) forwardToProvider(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
-	call := &providerCall{provider: s.provider, request: r.Clone(context.Background()), reply: make(chan int, 1)}
-	call.request.Body = io.NopCloser(bytes.NewReader(body))
-	s.held <- call
+	call := &providerCall{service: s, request: r.Clone(context.Background()), body: body, reply: make(chan *httptest.ResponseRecorder, 1)}
+	switch isHeld, isLost := s.register(call); {
+	case isLost:
+		call.reply <- nil
+	case isHeld:
+		s.held <- call
+	case s.providerDown.Load():
+		providerCalls{call}.fail(http.StatusServiceUnavailable, "")
+	default:
+		providerCalls{call}.deliver().reply()
+	}
 	select {
-	case status := <-call.reply:
-		if status == lost {
+	case reply := <-call.reply:
+		if reply == nil {
 			panic(http.ErrAbortHandler)
 		}
-		w.WriteHeader(status)
+		maps.Copy(w.Header(), reply.Header())
+		w.WriteHeader(reply.Code)
+		_, _ = reply.Body.WriteTo(w)
 	case <-r.Context().Done():
 	}
 }
 
-// A providerCall has left a pod, but has not reached the provider.
-type providerCall struct {
-	provider pod
-	request  *http.Request
-	status   int      // status from the provider, after deliver
-	reply    chan int // status for the pod, or lost
+func (s *paymentService) register(call *providerCall) (isHeld, isLost bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.sent = append(s.sent, call)
+	isHeld = s.toHold > 0 && s.holdPath.MatchString(call.request.URL.Path)
+	if isHeld {
+		s.toHold--
+	}
+	return isHeld, s.lostKeys[call.request.Header.Get("Idempotency-Key")]
 }
 
-const lost = 0
+func (s *paymentService) sentCalls() providerCalls {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Clone(s.sent)
+}
+
+// A providerCall has left a pod, but has not reached the provider.
+type providerCall struct {
+	service *paymentService
+	request *http.Request
+	body    []byte
+	result  *httptest.ResponseRecorder      // response of the provider, after deliver
+	reply   chan *httptest.ResponseRecorder // response for the pod; nil closes the connection
+}
+
+func (call *providerCall) sendTo(server pod) *httptest.ResponseRecorder {
+	w, r := httptest.NewRecorder(), call.request.Clone(context.Background())
+	r.Body = io.NopCloser(bytes.NewReader(call.body))
+	proxyTo(server).ServeHTTP(w, r)
+	return w
+}
 
 type providerCalls []*providerCall
 
-// hold returns the next n calls, which start must cause.
-func (s *paymentService) hold(t *testing.T, n int, start func()) (calls providerCalls) {
+// These match the paths of calls to the provider.
+var (
+	movesMoney    = regexp.MustCompile(`/(confirm|refunds)$`)
+	createsIntent = regexp.MustCompile(`/payment_intents$`)
+)
+
+// hold returns the next n calls to path, which start must cause.
+func (s *paymentService) hold(t *testing.T, n int, path *regexp.Regexp, start func()) (calls providerCalls) {
 	t.Helper()
-	s.toHold.Store(int32(n))
+	s.mu.Lock()
+	s.toHold, s.holdPath = n, path
+	s.mu.Unlock()
 	start()
 	for range n {
 		select {
@@ -122,11 +176,7 @@ func (s *paymentService) hold(t *testing.T, n int, start func()) (calls provider
 func (calls providerCalls) deliver() providerCalls {
 	var deliveries sync.WaitGroup
 	for _, call := range calls {
-		deliveries.Go(func() {
-			w := httptest.NewRecorder()
-			proxyTo(call.provider).ServeHTTP(w, call.request)
-			call.status = w.Code
-		})
+		deliveries.Go(func() { call.result = call.sendTo(call.service.provider) })
 	}
 	deliveries.Wait()
 	return calls
@@ -134,13 +184,27 @@ func (calls providerCalls) deliver() providerCalls {
 
 func (calls providerCalls) reply() {
 	for _, call := range calls {
-		call.reply <- call.status
+		call.reply <- call.result
 	}
 }
 
-func (calls providerCalls) replyWith(status int) {
+func (calls providerCalls) loseReply() {
 	for _, call := range calls {
-		call.reply <- status
+		call.service.mu.Lock()
+		call.service.lostKeys[call.request.Header.Get("Idempotency-Key")] = true
+		call.service.mu.Unlock()
+		call.reply <- nil
+	}
+}
+
+// fail replies with an error in Stripe's format.
+func (calls providerCalls) fail(status int, code string) {
+	calls.replyWith(status, fmt.Sprintf(`{"error":{"code":%q}}`, code))
+}
+
+func (calls providerCalls) replyWith(status int, body string) {
+	for _, call := range calls {
+		call.reply <- &httptest.ResponseRecorder{Code: status, Body: bytes.NewBufferString(body)}
 	}
 }
 
@@ -160,13 +224,19 @@ func (s *paymentService) chargedCards(t *testing.T, order string) (cards []strin
 	return cards
 }
 
-// posts returns the number of calls that have asked the provider for a charge or a refund.
+// posts returns the number of POST requests that have reached the provider.
 func (s *paymentService) posts() int { return strings.Count(s.provider.Output(), "POST /") }
 
 func (s *paymentService) count(t *testing.T, from string) (n int) {
 	t.Helper()
 	require.NoError(t, s.pool.QueryRow(t.Context(), "SELECT count(*) FROM "+from).Scan(&n))
 	return n
+}
+
+func (s *paymentService) isPaid(t *testing.T, order string) (paid bool) {
+	t.Helper()
+	require.NoError(t, s.pool.QueryRow(t.Context(), "SELECT paid FROM orders WHERE id = $1", order).Scan(&paid))
+	return paid
 }
 
 // post sends Ann's form to a route such as "42/pay".

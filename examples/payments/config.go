@@ -1,0 +1,62 @@
+package main
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/url"
+	"os"
+	"strings"
+)
+
+type config struct {
+	addr          string
+	databaseURL   string
+	providerURL   string
+	providerKey   string
+	webhookSecret string
+	pageURL       string
+}
+
+func readConfig() config {
+	return config{
+		addr:          cmp.Or(os.Getenv("ADDR"), "localhost:8080"),
+		databaseURL:   os.Getenv("DATABASE_URL"),
+		providerURL:   os.Getenv("PROVIDER_URL"),
+		providerKey:   os.Getenv("PROVIDER_KEY"),
+		webhookSecret: os.Getenv("WEBHOOK_SECRET"),
+		pageURL:       os.Getenv("PAGE_URL"),
+	}
+}
+
+// validate reports all missing settings.
+func (c config) validate() error {
+	var problems []error
+	require := func(ok bool, advice string) {
+		if !ok {
+			problems = append(problems, errors.New(advice))
+		}
+	}
+	require(c.databaseURL != "", "set DATABASE_URL, for example to postgres://user:password@localhost/shop")
+	require(isHTTP(c.providerURL), "set PROVIDER_URL, for example to https://api.stripe.com")
+	require(c.webhookSecret != "", "set WEBHOOK_SECRET to the signing secret of the webhook endpoint")
+	if strings.HasPrefix(c.providerURL, "https://") { // A local simulation works without these two.
+		require(c.providerKey != "", "set PROVIDER_KEY to the secret API key")
+		require(c.pageURL != "", "set PAGE_URL to the public URL of the payment page")
+	}
+	return errors.Join(problems...)
+}
+
+// page returns the URL to which the bank sends a payer after 3-D Secure.
+func (c config) page() (*url.URL, error) {
+	page := cmp.Or(c.pageURL, "http://"+c.addr+"/")
+	if !isHTTP(page) {
+		return nil, fmt.Errorf("PAGE_URL must be an http or https URL, not %q", page)
+	}
+	return url.Parse(page)
+}
+
+func isHTTP(text string) bool {
+	u, err := url.Parse(text)
+	return err == nil && u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")
+}

@@ -1,0 +1,126 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"time"
+
+	"github.com/stripe/stripe-go/v85"
+)
+
+var errRefundDeclined = errors.New("the refund was declined")
+
+func newProvider(cfg config) *stripe.Client {
+	return stripe.NewClient(cfg.providerKey, stripe.WithBackends(stripe.NewBackendsWithConfig(&stripe.BackendConfig{
+		URL:        &cfg.providerURL,
+		HTTPClient: &http.Client{Timeout: 30 * time.Second},
+	})))
+}
+
+// An attempt is the result of confirming an intent with a card.
+type attempt struct {
+	intent   *stripe.PaymentIntent
+	ownCard  bool // whether the intent's status belongs to this card, and not to that of another request
+	declined bool // whether the bank has declined this card
+}
+
+// charge confirms the intent of an unpaid order with a card. The order gets a new intent only if it has
+// none, or if its intent is cancelled. Any other intent can still be charged.
+func (s *service) charge(ctx context.Context, o order, card string) (attempt, error) {
+	if o.paid {
+		return s.readIntent(ctx, o, card)
+	}
+	if o.intent != "" {
+		a, err := s.confirm(ctx, o, card)
+		if err != nil || a.declined || a.intent.Status != stripe.PaymentIntentStatusCanceled {
+			return a, err
+		}
+	}
+	// An unconfirmed intent moves no money, so it does no harm if it is never stored.
+	created, err := s.provider.V1PaymentIntents.Create(ctx, &stripe.PaymentIntentCreateParams{
+		Amount:   &o.cents,
+		Currency: stripe.String("eur"),
+		Metadata: map[string]string{"order": o.id},
+	})
+	if err != nil {
+		return attempt{}, err
+	}
+	o.intent, err = s.storeIntent(ctx, o, created.ID)
+	if err != nil {
+		return attempt{}, err
+	}
+	return s.confirm(ctx, o, card)
+}
+
+// confirm lets the SDK choose a new idempotency key for each call. The intent already prevents a second
+// charge, and with a fixed key the provider would repeat a stored 500 for a day.
+func (s *service) confirm(ctx context.Context, o order, card string) (attempt, error) {
+	intent, err := s.provider.V1PaymentIntents.Confirm(ctx, o.intent, &stripe.PaymentIntentConfirmParams{
+		PaymentMethod: &card,
+		ReturnURL:     stripe.String(s.pageOf(o)),
+	})
+	rejected := rejection(err)
+	if rejected == nil {
+		return attempt{intent: intent, ownCard: true}, err
+	}
+	// The reason for the rejection can be that an earlier call has paid.
+	a, err := s.readIntent(ctx, o, card)
+	if err != nil {
+		return attempt{}, err
+	}
+	a.declined = rejected.Type == stripe.ErrorTypeCard
+	// A new card normally replaces an abandoned challenge. If it cannot, the order needs a new intent.
+	if rejected.Code == stripe.ErrorCodePaymentIntentUnexpectedState && a.intent.Status == stripe.PaymentIntentStatusRequiresAction {
+		a.intent, err = s.provider.V1PaymentIntents.Cancel(ctx, o.intent, nil)
+	}
+	return a, err
+}
+
+func (s *service) readIntent(ctx context.Context, o order, card string) (attempt, error) {
+	intent, err := s.provider.V1PaymentIntents.Retrieve(ctx, o.intent, nil)
+	if err != nil {
+		return attempt{}, err
+	}
+	ownCard := intent.PaymentMethod != nil && intent.PaymentMethod.ID == card
+	return attempt{intent: intent, ownCard: ownCard}, nil
+}
+
+// pageOf returns the URL of the page that shows an order.
+func (s *service) pageOf(o order) string {
+	page := *s.page
+	query := page.Query()
+	query.Set("order", o.id)
+	page.RawQuery = query.Encode()
+	return page.String()
+}
+
+// refundAll can run repeatedly, because the provider refunds the whole amount only once.
+func (s *service) refundAll(ctx context.Context, o order) error {
+	refund, err := s.provider.V1Refunds.Create(ctx, &stripe.RefundCreateParams{PaymentIntent: &o.intent})
+	switch rejected := rejection(err); {
+	case rejected != nil && rejected.Code == stripe.ErrorCodeChargeAlreadyRefunded:
+		return nil
+	case rejected != nil:
+		return errRefundDeclined
+	case err != nil:
+		return err
+	case refund.Status == stripe.RefundStatusFailed || refund.Status == stripe.RefundStatusCanceled:
+		return errRefundDeclined
+	}
+	return nil
+}
+
+// rejection returns the provider's error if the provider has definitely rejected a call, and otherwise
+// nil. The SDK logs each rejection except a declined card.
+func rejection(err error) *stripe.Error {
+	var rejected *stripe.Error
+	if !errors.As(err, &rejected) {
+		return nil
+	}
+	switch rejected.HTTPStatusCode {
+	case http.StatusBadRequest, http.StatusPaymentRequired, http.StatusNotFound:
+		return rejected
+	}
+	return nil
+}

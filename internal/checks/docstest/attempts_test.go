@@ -1,0 +1,98 @@
+package docstest_test
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/pgtest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware/pglock"
+	"github.com/reqlock/reqlock/middleware/preset"
+	"github.com/reqlock/reqlock/middleware/replay"
+)
+
+const attemptsTable = "attempts (order_id text PRIMARY KEY, operation text NOT NULL)"
+
+var errDeclined = errors.New("declined")
+
+// payWithoutIntent has the code of docs/guides/payments.md.
+func payWithoutIntent(ctx context.Context, db *pgxpool.Pool, order string, charge func(context.Context, string) error) (status int, err error) {
+	operation, _ := replay.OperationID(ctx)
+	inserted, err := db.Exec(ctx, "INSERT INTO attempts VALUES ($1, $2) ON CONFLICT DO NOTHING", order, operation)
+	if err != nil {
+		return http.StatusServiceUnavailable, err
+	}
+	if inserted.RowsAffected() == 0 {
+		return http.StatusConflict, nil // The order is paid, or needs a repair.
+	}
+	switch err := charge(ctx, operation); {
+	case errors.Is(err, errDeclined):
+		_, err = db.Exec(ctx, "DELETE FROM attempts WHERE operation = $1", operation)
+		return http.StatusPaymentRequired, err
+	case err != nil:
+		replay.MarkUnknown(ctx)
+		return http.StatusServiceUnavailable, err
+	}
+	return http.StatusCreated, nil
+}
+
+func TestProviderWithoutIntentsIsCalledAgainOnlyAfterARepair(t *testing.T) {
+	require.Contains(t, read(t, "../../../docs/guides/payments.md"), attemptsTable)
+	ctx, url := t.Context(), pgtest.Database(t)
+	db := pgtest.Pool(t, url)
+	pgtest.Exec(t, url, "CREATE TABLE "+attemptsTable)
+	require.NoError(t, pglock.Migrate(ctx, db))
+	locks, err := pglock.New(db)
+	require.NoError(t, err)
+	defer locks.Close()
+	guard, err := preset.Payments(locks, preset.PaymentsConfig{
+		User:     keyfuncs.Header("User"),
+		Resource: keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Header("Order")),
+	})
+	require.NoError(t, err)
+	recorder, err := replay.For(locks, 24*time.Hour)
+	require.NoError(t, err)
+
+	var calls []string // the operation of each call to the provider
+	pay := func(order, idempotencyKey string, result error) *httptest.ResponseRecorder {
+		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/pay", nil)
+		r.Header = http.Header{"User": {"ann"}, "Order": {order}, "Idempotency-Key": {idempotencyKey}}
+		httplock.Wrap(guard)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			status, _ := payWithoutIntent(r.Context(), db, order, func(_ context.Context, operation string) error {
+				calls = append(calls, operation)
+				return result
+			})
+			w.WriteHeader(status)
+		})).ServeHTTP(w, r)
+		return w
+	}
+	timeOut := func(order string) (operation string) {
+		calls = nil
+		require.Equal(t, http.StatusPaymentRequired, pay(order, "a", errDeclined).Code)
+		require.Equal(t, http.StatusServiceUnavailable, pay(order, "b", context.DeadlineExceeded).Code)
+		require.Contains(t, pay(order, "b", nil).Body.String(), "outcome_unknown")
+		require.Equal(t, http.StatusConflict, pay(order, "c", nil).Code)
+		require.Len(t, calls, 2)
+		return calls[1]
+	}
+
+	operation := timeOut("charged")
+	require.NoError(t, recorder.Resolve(ctx, locks, "order:charged", operation, replay.Response{Status: http.StatusCreated}))
+	require.Equal(t, http.StatusCreated, pay("charged", "b", nil).Code)
+	require.Len(t, calls, 2)
+
+	operation = timeOut("uncharged")
+	require.NoError(t, recorder.AllowRetry(ctx, locks, "order:uncharged", operation))
+	pgtest.Exec(t, url, "DELETE FROM attempts WHERE operation = $1", operation)
+	require.Equal(t, http.StatusCreated, pay("uncharged", "b", nil).Code)
+	require.Equal(t, http.StatusConflict, pay("uncharged", "d", nil).Code)
+	require.Len(t, calls, 3)
+}
