@@ -146,7 +146,7 @@ func (h *handlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if shared.panicked {
 		panic(http.ErrAbortHandler)
 	}
-	h.failed = len(h.c.Errors) > before
+	h.failed = len(h.c.Errors) > before && !shared.recovered
 	h.unanswered = !shared.end(h.failed)
 	h.written = shared.Written() && !shared.discarded
 }

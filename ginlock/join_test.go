@@ -123,6 +123,7 @@ func TestResponseOfOuterMiddlewareIsNotShared(t *testing.T) {
 		{"error", func(c *gin.Context) { _ = c.Error(io.EOF) }, 200, `{"error":"EOF","id":"%d"}`},
 		{"error, status set", func(c *gin.Context) { _ = c.Error(io.EOF); c.Status(502) }, 502, `{"error":"EOF","id":"%d"}`},
 		{"AbortWithError", func(c *gin.Context) { c.Header("X-Inner", "1"); _ = c.AbortWithError(502, io.EOF) }, 502, `{"error":"EOF","id":"%d"}`},
+		{"the calls of gin.Recovery", func(c *gin.Context) { _ = c.Error(io.EOF); c.AbortWithStatus(500) }, 500, `{"error":"EOF","id":"%d"}`},
 		{"Bind", func(c *gin.Context) { _ = c.BindJSON(&struct{}{}) }, 400, `{"error":"EOF","id":"%d"}`},
 		{"value", func(c *gin.Context) { c.Set("result", c.GetHeader("X-Request-Id")) }, 200, `{"result":"%d"}`},
 	}

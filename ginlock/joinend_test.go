@@ -9,13 +9,17 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/gin-gonic/gin"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
 // Each client gets 500 or an aborted response. An inner gin.Recovery hides the panic from the guard.
@@ -67,6 +71,30 @@ func TestLeaderPanicFailsAllClients(t *testing.T) {
 				require.EqualValues(t, 2, g.runs.Load())
 			})
 		}
+	}
+}
+
+// The handler adds an error, as gin.Recovery itself does since gin 1.13.
+func TestRecoveredPanicWithAnErrorRunsOnce(t *testing.T) {
+	for name, inner := range map[string]gin.HandlerFunc{
+		"one guard":           func(*gin.Context) {},
+		"plain inner guard":   ginlock.New(memlock.New(), user),
+		"wrapped inner guard": ginlock.New(memlock.New(), user, middleware.WithMaxHold(time.Minute)),
+	} {
+		t.Run(name, func(t *testing.T) {
+			g := newGate()
+			router := gin.New()
+			router.POST("/", joining(), inner, gin.Recovery(), g.pass, func(c *gin.Context) {
+				_ = c.Error(io.EOF)
+				panic("after an error")
+			})
+			answers := sendTogether(t, sitetest.Serve(t, router, false), g, 3, "POST")
+			requireRoles(t, answers)
+			for _, a := range answers {
+				assert.Equal(t, http.StatusInternalServerError, a.StatusCode)
+			}
+			assert.EqualValues(t, 1, g.runs.Load())
+		})
 	}
 }
 

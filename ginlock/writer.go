@@ -33,6 +33,7 @@ type writer struct {
 	begun               bool        // whether the guard's writer has received the header
 	discarded           bool        // whether the guard replaces the response with its denial
 	panicked            bool        // whether the target of router.HandleContext has panicked
+	recovered           bool        // whether an inner gin.Recovery has handled a panic
 }
 
 var _ gin.ResponseWriter = (*writer)(nil)
@@ -49,6 +50,9 @@ func (w *writer) Header() http.Header {
 }
 
 func (w *writer) WriteHeader(status int) {
+	if status == http.StatusInternalServerError && calledByRecovery() {
+		w.noteRecovery()
+	}
 	if status > 0 && !w.Written() {
 		w.status, w.noted = status, true
 		w.late.begin(w, status)
