@@ -2,6 +2,7 @@ package redsynclock_test
 
 import (
 	"context"
+	"errors"
 	"net"
 	"strconv"
 	"sync/atomic"
@@ -115,6 +116,16 @@ func TestSlowLoginOutlastsTheFirstRequest(t *testing.T) {
 			l := open(t, []redis.UniversalClient{client})
 			require.ErrorIs(t, lockOnce(t, l, "first"), lock.ErrUnavailable)
 			time.Sleep(time.Second)
+			lease, err := l.Acquire(t.Context(), "second", lock.Options{TTL: longTTL})
+			require.NoError(t, err)
+			err = lease.Release(t.Context())
+			if _, wrapped := client.(wrapper); wrapped && errors.Is(err, lock.ErrUnavailable) {
+				// Since go-redis 9.23, the application's client has a separate pool for pipelines, such as an
+				// acquire. The first release therefore needs another login, and must finish in the background.
+				time.Sleep(time.Second)
+			} else {
+				require.NoError(t, err)
+			}
 			require.NoError(t, lockOnce(t, l, "second"))
 		}
 	})

@@ -87,11 +87,24 @@ func (s *Store) slotMap() (ranges []redis.ClusterSlot) {
 	return ranges
 }
 
-// serveSlotMap replies to CLUSTER SLOTS, because miniredis would claim all slots for itself.
+// serveSlotMap replies to CLUSTER SLOTS, because miniredis would claim all slots for itself. Like
+// Redis 6.2, it refuses CLUSTER SHARDS, which go-redis tries first since 9.24.
 func (s *Store) serveSlotMap(peer *server.Peer, command string, args ...string) (handled bool) {
-	if command != "CLUSTER" || len(args) != 1 || !strings.EqualFold(args[0], "slots") {
+	if command != "CLUSTER" || len(args) != 1 {
 		return false
 	}
+	switch strings.ToUpper(args[0]) {
+	case "SLOTS":
+		s.writeSlotMap(peer)
+	case "SHARDS":
+		peer.WriteError("ERR Unknown subcommand 'SHARDS'")
+	default:
+		return false
+	}
+	return true
+}
+
+func (s *Store) writeSlotMap(peer *server.Peer) {
 	peer.WriteLen(len(s.Servers))
 	for i, slots := range s.slotMap() {
 		peer.WriteLen(3)
@@ -101,7 +114,6 @@ func (s *Store) serveSlotMap(peer *server.Peer, command string, args ...string) 
 		peer.WriteBulk(address(i).IP.String())
 		peer.WriteInt(address(i).Port)
 	}
-	return true
 }
 
 // Client returns a new client for the constructor New of a Locker: a *redis.ClusterClient for Shards,
