@@ -1,13 +1,16 @@
 package existing_test
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"net/http"
 	"net/http/httputil"
 	"net/url"
 	"time"
 
+	"connectrpc.com/connect"
 	"github.com/gin-gonic/gin"
 	"github.com/gorilla/mux"
 
@@ -22,8 +25,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// This file holds the recipes that docs/guides/migration.md shows, and that of gorilla/mux in
-// docs/reference/routers.md.
+// This file holds the recipes that docs/guides/migration.md shows, and those for gorilla/mux and
+// ConnectRPC in docs/reference/routers.md.
 
 type customer struct{ ID string }
 
@@ -72,6 +75,20 @@ func addUnkeyed(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, 
 	return nil
 }
 
+func addForm(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, checkout gin.HandlerFunc) error {
+	sharer, err := join.For(locks, join.WithPrivate())
+	if err != nil {
+		return err
+	}
+	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: key}, middleware.WithJoin(sharer))
+	if err != nil {
+		return err
+	}
+	copyFormID := func(c *gin.Context) { c.Request.Header.Set("Idempotency-Key", c.PostForm("form_id")) }
+	router.POST("/checkout", copyFormID, ginlock.Wrap(guard), checkout)
+	return nil
+}
+
 func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer gin.HandlerFunc) error {
 	sharer, err := join.For(locks, join.WithPrivate())
 	if err != nil {
@@ -86,6 +103,18 @@ func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer g
 func addGorillaRoute(router *mux.Router, locks lock.Locker, pay http.Handler) {
 	order := func(r *http.Request) (string, error) { return mux.Vars(r)["id"], nil }
 	router.Handle("/orders/{id}", httplock.New(locks, order)(pay))
+}
+
+func addConnectService(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func, procedure string, service http.Handler) {
+	codes := map[int]connect.Code{
+		400: connect.CodeInvalidArgument, 409: connect.CodeAborted, 422: connect.CodeInvalidArgument,
+		429: connect.CodeResourceExhausted, 503: connect.CodeUnavailable, 504: connect.CodeDeadlineExceeded,
+	}
+	deny := func(w http.ResponseWriter, r *http.Request, d middleware.Denial) {
+		err := connect.NewError(cmp.Or(codes[d.Status], connect.CodeInternal), errors.New(string(d.Reason)))
+		_ = connect.NewErrorWriter().Write(w, r, err)
+	}
+	mux.Handle(procedure, httplock.New(locks, key, middleware.WithDeny(deny))(service))
 }
 
 func envelopeGuard(locks lock.Locker, key keyfuncs.Func) (gin.HandlerFunc, error) {
