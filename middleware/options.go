@@ -104,8 +104,8 @@ func WithMaxQueue(n int) Option {
 // blocked on the client fail. The key stays locked until the handler returns, so the
 // limit does not free the key of a handler that ignores its context. If the handler
 // has written nothing by then, the client gets [MaxHold], also in place of an error that
-// the handler writes later without a Content-Length. Any other response is aborted,
-// unless it has reached its declared Content-Length.
+// the handler writes later without a Content-Length. A partial response is aborted. A
+// whole response is delivered even if it is late; the package comment defines it.
 func WithMaxHold(d time.Duration) Option {
 	var err error
 	if d < 0 {

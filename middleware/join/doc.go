@@ -19,9 +19,8 @@
 // Followers receive the status, body, trailers and write deadline, and the handler's changes
 // to the header. Headers from outer middleware and 1xx responses are not shared.
 //
-// A response is not shared if the handler sets a cookie or takes over the connection, if Vary
-// contains * or User-Agent, or if Cache-Control contains private or no-store (see
-// [WithPrivate]). Each follower then waits for the key and runs the handler itself.
+// [Duplicates] lists the responses that are not shared. Each follower then waits for the key and
+// runs the handler itself.
 //
 // If the leader is rejected as busy, a follower that can wait longer becomes the leader. A full
 // queue rejects them all. If the guard stops the handler before its first write, all get the
@@ -32,9 +31,9 @@
 // The handler runs on the leader's goroutine, with the leader's context values. Its context
 // has no deadline, and is cancelled when the last client has disconnected. A cancellation of the
 // leader's request without a cause counts as a disconnect. Any other cause, such as an outer
-// timeout, stops the handler; followers are then aborted, or run the handler themselves if they
-// have received nothing. No request joins a stopped handler. A request without an Idempotency-Key
-// also does not join after the final event of a model's answer, such as [DONE].
+// timeout, stops the handler. If the handler still sends a whole response, as package [middleware]
+// defines it, the followers receive that response. Otherwise they are aborted, or run the handler
+// themselves if they have received nothing. No request joins a stopped handler.
 //
 // The handler can be 64 KiB ahead of the fastest client. [WithKept] limits how far other clients
 // can fall behind. An unflushed response of up to 2 KiB reaches the leader when the handler

@@ -30,10 +30,10 @@ var (
 // lost. If f returns an error, Do returns that error, and the next call runs f again. If f panics,
 // calls [MarkUnknown] or fails after the lease was lost, the outcome is unknown; see [WithRepeatable].
 //
-// Other errors match [ErrInProgress], [ErrOutcomeUnknown], [lock.ErrUnavailable], [lock.ErrBusy] if
-// the store is overloaded, or the cause of ctx. If a result cannot be encoded or decoded, each call
-// returns an error, and f does not run again. If the store fails after f has succeeded, Do returns
-// the result and stores it in the background.
+// Other errors match [ErrInProgress], [ErrOutcomeUnknown], [lock.ErrUnavailable] during an outage or
+// overload, [lock.ErrBusy] if a transaction has locked the record, or the cause of ctx. If a result
+// cannot be encoded or decoded, each call returns an error, and f does not run again. If the store
+// fails after f has succeeded, Do returns the result and stores it in the background.
 func Do[T any](ctx context.Context, r *Runner, id string, f func(context.Context) (T, error)) (v T, replayed bool, err error) {
 	recordID, err := r.recordID(id)
 	if err != nil {

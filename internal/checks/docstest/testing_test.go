@@ -55,6 +55,7 @@ func TestLostLease(t *testing.T) {
 
 		held, err := locks.Inspect(t.Context(), lock.Query{})
 		require.NoError(t, err)
+		require.NotEmpty(t, held.Keys)
 		_, err = locks.ForceRelease(t.Context(), held.Keys[0].ID)
 		require.NoError(t, err)
 		assert.Equal(t, 503, (<-response).StatusCode)
