@@ -18,20 +18,6 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
 
-// copyProgram copies the module examples/NAME out of the checkout. The copy uses the checkout's reqlock.
-func copyProgram(t *testing.T, name string) (dir string) {
-	t.Helper()
-	dir = filepath.Join(t.TempDir(), name)
-	for _, cmd := range []*exec.Cmd{
-		exec.Command("cp", "-R", examplePath(name), dir),
-		exec.Command("go", "-C", dir, "mod", "edit", "-replace=github.com/reqlock/reqlock="+absolute(t, checkout)),
-	} {
-		output, err := cmd.CombinedOutput()
-		require.NoError(t, err, "%s", output)
-	}
-	return dir
-}
-
 func absolute(t *testing.T, path string) string {
 	t.Helper()
 	path, err := filepath.Abs(path)
