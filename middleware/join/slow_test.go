@@ -74,6 +74,42 @@ func TestSlowClientIsAbortedWithoutAffectingOthers(t *testing.T) {
 	})
 }
 
+// A stalledWriter blocks each flush until resumed is closed, like a connection with full buffers.
+type stalledWriter struct {
+	http.ResponseWriter
+	resumed <-chan struct{}
+}
+
+func (w stalledWriter) Flush() {
+	<-w.resumed
+	w.ResponseWriter.(http.Flusher).Flush()
+}
+
+func TestLeaderThatStallsOnSmallEventsDoesNotBlockALaterFollower(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		stall, resume := context.WithCancel(t.Context())
+		defer resume()
+		s := serve(t, setup{outer: func(next http.Handler) http.Handler {
+			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if r.UserAgent() == "leader" {
+					w = stalledWriter{w, stall.Done()}
+				}
+				next.ServeHTTP(w, r)
+			})
+		}})
+		leader, c := s.lead(s.get("leader"))
+		c.write("one ")
+		follower := s.join(1)[0]
+		c.write("two")
+		follower.reads("one two")
+
+		resume()
+		c.end()
+		assert.Empty(t, follower.whole())
+		assert.Equal(t, "one two", leader.whole())
+	})
+}
+
 // The client's speed and the size of the writes do not matter.
 func TestSingleSlowClientAppliesBackpressure(t *testing.T) {
 	t.Parallel()

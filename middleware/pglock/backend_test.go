@@ -6,6 +6,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
@@ -73,6 +74,34 @@ func TestPinnedRowBlocksOnlyTheNextHolder(t *testing.T) {
 	result := startWaiter(t, l, "key")
 	require.NoError(t, tx.Commit(t.Context()))
 	require.NoError(t, <-result)
+}
+
+func TestEachLeaseOfABatchKeepsItsOwnTTL(t *testing.T) {
+	t.Parallel()
+	pool := migrated(t, pgtest.Database(t))
+	execSQL(t, pool, `
+		CREATE TABLE writes (batch bigint, operation text, key text, ttl interval);
+		CREATE FUNCTION log_write() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+			INSERT INTO writes SELECT txid_current(), TG_OP, convert_from(NEW.key, 'UTF8'), NEW.expires_at - now()
+			WHERE NEW.expires_at IS DISTINCT FROM OLD.expires_at;
+			RETURN NULL;
+		END $$;
+		CREATE TRIGGER log_write AFTER INSERT OR UPDATE ON reqlock_locks FOR EACH ROW EXECUTE FUNCTION log_write()`)
+	l := open(t, pool)
+	hold(t, l, longTTL.String()) // a login on a busy machine must not use up a short TTL
+
+	// Each key names its TTL. The TTLs are close to each other, so that the renewals share batches.
+	var acquires errgroup.Group
+	for i := range 20 {
+		ttl := 3*time.Second + time.Duration(i)*time.Millisecond
+		acquires.Go(func() error {
+			_, err := l.Acquire(t.Context(), ttl.String(), lock.Options{TTL: ttl})
+			return err
+		})
+	}
+	require.NoError(t, acquires.Wait())
+	awaitCount(t, pool, "(SELECT FROM writes WHERE operation = 'UPDATE' GROUP BY batch HAVING count(*) > 1 LIMIT 1) shared", 1)
+	require.Zero(t, count(t, pool, "writes WHERE ttl <> key::interval"))
 }
 
 func TestEachExpiredLeaseIsCountedOnce(t *testing.T) {

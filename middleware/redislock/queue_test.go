@@ -172,6 +172,20 @@ func TestLocalHandoffsNeedNoCommands(t *testing.T) {
 	}
 }
 
+// A local hand-off sends no command, so the next holder gets only the rest of the TTL.
+func TestLocalHandoffDoesNotExtendTheLease(t *testing.T) {
+	onEachTopology(t, func(t *testing.T, q fakes) {
+		l, o := q.open(), lock.Options{TTL: time.Second}
+		first := acquire(t, l, "key", o)
+		pending := startWaiter(t.Context(), l, o)
+		time.Sleep(20 * time.Millisecond)
+		release(t, first)
+		next := requireGrantedNow(t, pending)
+		require.Equal(t, first.Fence()+1, next.Fence(), "the hand-off must be local")
+		requireEndsBeforeItsLock(t, next, o.TTL, q...)
+	})
+}
+
 // The waiter needs a new grant, because the lock in Redis has the holder's TTL.
 func TestNoLocalHandoffToAWaiterWithAnotherTTL(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *fake) {

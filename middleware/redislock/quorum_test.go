@@ -112,6 +112,26 @@ func TestQuorumLeaseSurvivesARollingRestart(t *testing.T) {
 	})
 }
 
+func TestQuorumDelayedRenewalDoesNotRestoreAReleasedLock(t *testing.T) {
+	onServers(t, 3, func(t *testing.T, q fakes) {
+		held := acquire(t, q.open(), "key", lock.Options{TTL: 30 * time.Second})
+		settle()
+		slow := q[0]
+		slow.flushAll()
+		slow.awaitScript() // this renewal finds the lock missing, so the next one tries to restore it
+		settle()
+		slow.link.Delay(time.Second, latency)
+		q[1].awaitScript()
+		slow.heal()
+
+		release(t, held)
+		settle()
+		require.Len(t, slow.takeScripts(), 1, "the release must overtake the renewal")
+		slow.awaitScript()
+		require.False(t, slow.locked("key"))
+	})
+}
+
 // Each grant comes from a different majority, whose members have stored different fences.
 func TestQuorumFencesRiseAcrossMajorities(t *testing.T) {
 	onServers(t, 5, func(t *testing.T, q fakes) {

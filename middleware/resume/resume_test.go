@@ -95,6 +95,29 @@ func TestIDSelectsAnEarlierRun(t *testing.T) {
 	})
 }
 
+// The two guards share a log but no locks, so their runs overlap as after a lost lease.
+func TestReloadGetsTheLatestRunWhileAnEarlierRunWrites(t *testing.T) {
+	for name, store := range map[string]func(*testing.T) *redislock.Locker{
+		"memory": func(*testing.T) *redislock.Locker { return nil },
+		"redis":  func(t *testing.T) *redislock.Locker { return newLocker(t, newLink(t).Client(), patience) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				s := setup{guard: []middleware.Option{middleware.WithResume(resume.New(store(t)), user)}}
+				a, b := s.start(t), s.start(t)
+				older, id := a.abandon()
+				_, newer := b.post()
+				newer.emit("newer")
+				b.get("").expect("newer")
+
+				older.emit("older")
+				b.get(id).expect("older")
+				b.get("").expect("newer")
+			})
+		})
+	}
+}
+
 func TestGuardedRouteResumesOnlyWithItsOwnEventID(t *testing.T) {
 	t.Parallel()
 	p := setup{}.start(t)
