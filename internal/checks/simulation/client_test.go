@@ -44,7 +44,7 @@ type responseBody struct {
 	Error  struct{ Code string } `json:",omitzero"`
 }
 
-var finalReasons = []string{"interrupted", "outcome_unknown", "cut_short", "insufficient_quota", "stream_gone"}
+var finalReasons = []string{"interrupted", "outcome_unknown", "cut_short", "insufficient_quota", "stream_gone", "reused"}
 
 // send retries or resumes a message until its response is complete or final.
 func (s *simulation) send(c sender) (resp response) {
@@ -53,8 +53,9 @@ func (s *simulation) send(c sender) (resp response) {
 			c.pod, c.leaveAfter, c.timeout = (c.pod+1)%podCount, 0, 0
 			time.Sleep(time.Second)
 		}
-		req := c.newRequest(http.MethodPost, "", must(json.Marshal(requestBody{c.index})))
-		req.Header.Set("Idempotency-Key", c.id)
+		req := c.newRequest(http.MethodPost, "", must(json.Marshal(c.body)))
+		req.Header.Set("Idempotency-Key", c.operation.idempotencyKey)
+		req.Header.Set("X-Request-Id", c.id) // for the history; no guard compares this header
 		if c.timeout > 0 {
 			req.Header.Set("Timeout", c.timeout.String())
 		}
@@ -84,13 +85,13 @@ func (s *simulation) send(c sender) (resp response) {
 func (s *simulation) sendStop(m *message, pod int) {
 	path := "/stop"
 	if s.hasStreams() {
-		path += "?message=" + m.id
+		path += "?message=" + m.operation.idempotencyKey
 	}
-	s.locked(func() { m.stopSent = time.Now() })
+	s.locked(func() { m.operation.stopSent = time.Now() })
 	var resp response
 	s.roundTrip(sender{message: m, pod: pod}, m.newRequest(http.MethodPost, path, nil), &resp)
 	if resp.looksComplete() {
-		s.locked(func() { m.stopped = time.Now() })
+		s.locked(func() { m.operation.stopped = time.Now() })
 	}
 }
 
@@ -98,6 +99,7 @@ func (m *message) newRequest(method, suffix string, body []byte) *http.Request {
 	req := must(http.NewRequest(method, fmt.Sprintf("http://pod/%s/%s%s", m.route, m.key, suffix), bytes.NewReader(body)))
 	req.GetBody = nil // net/http would repeat a request that has an Idempotency-Key
 	req.Header.Set("User", m.user)
+	req.Header.Set("TTL", m.ttl.String())
 	req.Header.Set("Content-Type", "application/json")
 	return req
 }
@@ -109,7 +111,9 @@ func (s *simulation) roundTrip(c sender, req *http.Request, resp *response) {
 	defer cancel()
 	p := s.pod(c.pod)
 	name := fmt.Sprintf("%s: %s %s on %v", c.id, req.Method, req.URL.RequestURI(), p)
-	s.locked(func() { s.logf("%s, timeout %v", name, c.timeout) })
+	s.locked(func() {
+		s.logf("%s, user %s, Idempotency-Key %s, TTL %v, timeout %v", name, c.user, c.operation.idempotencyKey, c.ttl, c.timeout)
+	})
 	start := time.Now()
 	received, err := p.client.Do(req.WithContext(ctx))
 	if err == nil {

@@ -5,4 +5,7 @@
 // therefore prints the history of its run, and a seed may need several runs to fail again:
 //
 //	go test ./internal/checks/simulation -run Guarantees/redislock/quorum -seed 7 -count 10
+//
+// One pod uses gin, and two TTLs compete for the same keys. Some messages share their Idempotency-Key
+// with a message of another user, or with one that has another body.
 package simulation

@@ -15,8 +15,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
-// A requestBody names the message, which has the instructions for the handler.
-type requestBody struct{ Message int }
+// A requestBody and a user identify a message, which has the instructions for the handler.
+type requestBody struct{ Text string }
 
 // stream sends one event of a model's answer in each step. It returns normally when it is
 // cancelled, so the guard must abort the response.
@@ -80,7 +80,7 @@ func (s *simulation) messageOf(r *http.Request) *message {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.messages[body.Message]
+	return s.findMessage(func(m *message) bool { return m.body == body && m.user == r.Header.Get("User") })
 }
 
 func (s *simulation) collect(ctx context.Context, m *message) (events []string, err error) {

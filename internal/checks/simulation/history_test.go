@@ -18,6 +18,7 @@ type history struct {
 	visits   []*visit
 	runs     []*run
 	faults   map[faultKind]int // the number of faults that have occurred
+	reuses   int               // the number of denials with the reason "reused"
 }
 
 func newHistory() history { return history{start: time.Now(), faults: make(map[faultKind]int)} }
@@ -54,8 +55,7 @@ func (r *run) holding() bool {
 // A visit is one request on a pod.
 type visit struct {
 	pod           *pod
-	messageID     string // "" for a Stop or a resume
-	user          string
+	message       *message // nil for a Stop or a resume
 	arrived, left time.Time
 	lost          bool // whether the Locker has reported the loss of the request's lease
 }
@@ -78,14 +78,23 @@ func (h *history) noteFault(kind faultKind, format string, args ...any) {
 	h.logf("FAULT %s: %s", kind, fmt.Sprintf(format, args...))
 }
 
+// findMessage returns the first matching message, or nil.
+func (h *history) findMessage(match func(*message) bool) *message {
+	if i := slices.IndexFunc(h.messages, match); i >= 0 {
+		return h.messages[i]
+	}
+	return nil
+}
+
 func (h *history) runsWhere(match func(*run) bool) []*run {
 	return slices.DeleteFunc(slices.Clone(h.runs), func(r *run) bool { return !match(r) })
 }
 
-// doubtfulVisits counts the matching requests whose pod can have died before it had cleaned up.
-func (h *history) doubtfulVisits(match func(*visit) bool) (n int) {
+// doubtfulVisits counts the requests of the matching messages whose pod can have died before it had
+// cleaned up.
+func (h *history) doubtfulVisits(match func(*message) bool) (n int) {
 	for _, v := range h.visits {
-		if match(v) && !v.pod.outlived(v.left) {
+		if v.message != nil && match(v.message) && !v.pod.outlived(v.left) {
 			n++
 		}
 	}

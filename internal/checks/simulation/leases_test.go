@@ -35,7 +35,7 @@ func (s *simulation) checkLoss(v *visit, lost lock.Lost) {
 
 // watchLease checks that the store has the same token for as long as r holds its key. A comparison
 // of the handlers would miss a lease that outlasts its key, unless another request took the key
-// at that moment.
+// at that moment. It also checks that the store does not keep the key for longer than the TTL of r.
 func (s *simulation) watchLease(r *run, ended <-chan struct{}) {
 	const interval = 200 * time.Millisecond
 	first, _ := s.storedLock(r.key)
@@ -45,6 +45,14 @@ func (s *simulation) watchLease(r *run, ended <-chan struct{}) {
 			s.locked(func() {
 				if r.holding() {
 					s.violation("%v holds its key, but the store's token has changed from %q to %q", r, first, token)
+				}
+			})
+			return
+		}
+		if left > r.message.ttl {
+			s.locked(func() {
+				if r.holding() {
+					s.violation("%v has the TTL %v, but the store keeps its key for %v", r, r.message.ttl, left)
 				}
 			})
 			return

@@ -78,7 +78,7 @@ func (s *simulation) checkBudgets() {
 			if charges < settled || charges > len(all) {
 				s.violation("the user %s has %d charges for %d to %d runs", name, charges, settled, len(all))
 			}
-			doubtful := s.doubtfulVisits(func(v *visit) bool { return v.user == name && v.messageID != "" })
+			doubtful := s.doubtfulVisits(func(m *message) bool { return m.route == chatRoute && m.user == name })
 			if unsettled > doubtful {
 				s.violation("the user %s has %d unsettled reservations, but only %d requests on pods that died", name, unsettled, doubtful)
 			}

@@ -25,22 +25,37 @@ var routes = []route{lockRoute, interruptRoute, joinRoute, chatRoute, chatRoute,
 // recorded reports whether a retry gets the result of the first attempt.
 func (r route) recorded() bool { return r == chatRoute || r == paymentRoute || r == jobRoute }
 
+// comparesRequests reports whether the guard must tell duplicates from other requests.
+func (r route) comparesRequests() bool { return r == joinRoute || r == chatRoute || r == paymentRoute }
+
 // A message is one action of a user. Its duplicates and retries are equal requests.
 type message struct {
-	index     int
-	id        string // also the Idempotency-Key
+	id        string
 	route     route
 	key, user string
+	body      requestBody // unique among the messages of one user
+	ttl       time.Duration
+	operation *operation
 
 	steps         int
 	stepTime      time.Duration
 	uncancellable bool // the handler ignores its context
 	losesLease    bool // the handler's pod loses Redis for longer than the TTL
 
-	// The simulation's mutex guards the fields below.
-	stopSent, stopped time.Time // the start and the successful end of a Stop; zero without one
-	served            bool      // whether a client has received a complete response
+	served bool // whether a client has received a complete response; guarded by the simulation's mutex
 }
+
+// An operation is an Idempotency-Key in the scope of one guard key. Its messages share one record
+// and one named Stop, so at most one of them may run on a recorded route.
+type operation struct {
+	idempotencyKey string
+
+	// The start and the successful end of a Stop, or zero. The simulation's mutex guards them.
+	stopSent, stopped time.Time
+}
+
+// length returns the time that the handler needs.
+func (m *message) length() time.Duration { return time.Duration(m.steps) * m.stepTime }
 
 // event returns the text that a run sends in a step.
 func (m *message) event(runID string, step int) string {
@@ -79,23 +94,36 @@ func (s *simulation) scheduleLoad(random *rand.Rand) (busy []moment) {
 			if random.IntN(8) == 0 { // needs renewals
 				m.steps, m.stepTime = 3, between(random, ttl/8, ttl/2)
 			}
+			if random.IntN(3) == 0 {
+				m.ttl = shortTTL
+			}
 			m.uncancellable = r != interruptRoute && random.IntN(4) == 0
 			if r == chatRoute {
 				m.steps += 2 // so that there is something to resume
 				m.key, m.user = fmt.Sprint(r, random.IntN(6)), users[(burst+i/(concurrentRuns+1))%len(users)]
 			}
-			busy = append(busy, s.scheduleSenders(random, m, at+between(random, 0, 300*time.Millisecond))...)
+			start := at + between(random, 0, 300*time.Millisecond)
+			busy = append(busy, s.scheduleSenders(random, m, start)...)
+			if r == chatRoute && random.IntN(4) == 0 {
+				pod := random.IntN(podCount)
+				s.after(start+between(random, -m.length()/2, m.length()), func() { s.sendStop(m, pod) })
+			}
+			if round := burst / len(routes); round%3 == 0 && i == 0 && r.comparesRequests() {
+				s.scheduleSimilarMessages(random, m, start)
+			}
 		}
 	}
 	s.scheduleLatePayments(random)
+	s.scheduleHandoffs(random)
 	return append(busy, s.scheduleLongHolders(random)...)
 }
 
 func (s *simulation) newMessage(r route, key string) *message {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	m := &message{index: len(s.messages), route: r, key: key, user: "anyone", steps: 1}
-	m.id = string(r) + "-" + strconv.Itoa(m.index)
+	m := &message{route: r, key: key, user: "anyone", ttl: ttl, steps: 1}
+	m.id = string(r) + "-" + strconv.Itoa(len(s.messages))
+	m.body, m.operation = requestBody{Text: m.id}, &operation{idempotencyKey: m.id}
 	if r == jobRoute {
 		m.key = m.id
 	}
@@ -104,7 +132,7 @@ func (s *simulation) newMessage(r route, key string) *message {
 }
 
 func (s *simulation) scheduleSenders(random *rand.Rand, m *message, at time.Duration) (busy []moment) {
-	length := time.Duration(m.steps) * m.stepTime
+	length := m.length()
 	starts := []time.Duration{at}
 	if hasDuplicate := random.IntN(2) == 0; hasDuplicate && (m.route == joinRoute || m.route.recorded()) {
 		starts = append(starts, at+between(random, 0, length))
@@ -120,11 +148,40 @@ func (s *simulation) scheduleSenders(random *rand.Rand, m *message, at time.Dura
 		s.after(start, func() { s.send(c) })
 		busy = append(busy, moment{start, c.pod}, moment{at + length, c.pod})
 	}
-	if m.route == chatRoute && random.IntN(4) == 0 {
-		pod := random.IntN(podCount)
-		s.after(at+between(random, -length/2, length), func() { s.sendStop(m, pod) })
-	}
 	return busy
+}
+
+// scheduleSimilarMessages sends two messages with the URL and the Idempotency-Key of original, while
+// its handler runs or soon afterwards. One differs only in its user, and the other only in its body.
+func (s *simulation) scheduleSimilarMessages(random *rand.Rand, original *message, at time.Duration) {
+	otherUser := s.newMessage(original.route, original.key)
+	otherUser.user = users[(slices.Index(users, original.user)+1)%len(users)]
+	otherUser.body, otherUser.operation = original.body, original.operation
+	if original.route == chatRoute { // the guard's key includes the user
+		otherUser.operation = &operation{idempotencyKey: original.operation.idempotencyKey}
+	}
+
+	otherBody := s.newMessage(original.route, original.key)
+	otherBody.user, otherBody.operation = original.user, original.operation
+
+	for _, m := range []*message{otherUser, otherBody} {
+		m.ttl, m.stepTime = original.ttl, original.stepTime
+		c := sender{message: m, pod: random.IntN(podCount), attempts: 2}
+		s.after(at+between(random, 0, original.length()*3/2), func() { s.send(c) })
+	}
+}
+
+// scheduleHandoffs sends short messages with both TTLs to one key on one pod, because redislock
+// passes a lock on within a process only if the holder is quick.
+func (s *simulation) scheduleHandoffs(random *rand.Rand) {
+	for pod := range podCount {
+		at := between(random, 0, duration)
+		for i, leaseTTL := range []time.Duration{ttl, ttl, shortTTL} {
+			m := s.newMessage(lockRoute, "quick")
+			m.ttl, m.stepTime = leaseTTL, 10*latency
+			s.after(at+time.Duration(i)*latency, func() { s.send(sender{message: m, pod: pod, attempts: 1}) })
+		}
+	}
 }
 
 // scheduleLongHolders keeps a lease on each pod for half of the time, so that many faults meet a renewal.

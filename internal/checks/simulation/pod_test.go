@@ -2,7 +2,6 @@ package simulation_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"log"
@@ -13,18 +12,11 @@ import (
 
 	"github.com/stretchr/testify/assert"
 
-	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
-	"github.com/reqlock/reqlock/keyfuncs"
-	"github.com/reqlock/reqlock/middleware"
-	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
-	"github.com/reqlock/reqlock/middleware/once"
-	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/quota"
 	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
-	"github.com/reqlock/reqlock/middleware/replay"
 	"github.com/reqlock/reqlock/middleware/slots"
 )
 
@@ -79,7 +71,20 @@ func (s *simulation) startPod(index int) *pod {
 	p := &pod{name: fmt.Sprintf("pod %d.%.0f", index, time.Since(s.start).Seconds()), redis: s.store.NewLink()}
 	p.redis.Delay(latency, latency)
 	p.locks = must(s.newLocker(p.redis, s.observer(p)))
-	p.server = &http.Server{Handler: s.outerMiddleware(p, s.routes(p)), ErrorLog: log.New(serverLog{s}, "", 0)}
+	estimate := quota.WithEstimate(func(*http.Request, []byte) quota.Estimate { return quota.Estimate{Prompt: reservedTokens} })
+	p.budget = must(quota.For(p.locks, []quota.Scope{{Subject: user, Limits: limits}}, estimate))
+	if s.hasStreams() {
+		p.pool = must(slots.New(p.locks, slots.Config{Name: "model", Size: poolSize, Wait: wait}))
+	}
+	newRouter := s.newServeMux
+	if index == ginPod {
+		newRouter = s.newGinRouter
+	}
+	routers := make(routersByTTL)
+	for _, leaseTTL := range []time.Duration{ttl, shortTTL} {
+		routers[leaseTTL.String()] = newRouter(p, s.newGuards(p, leaseTTL))
+	}
+	p.server = &http.Server{Handler: routers, ErrorLog: log.New(serverLog{s}, "", 0)}
 	p.client, p.clients = bubble.Serve(s.t, p.server)
 	return p
 }
@@ -102,67 +107,6 @@ func (b backend) newLocker(link *bubble.Link, observer lock.Observer) (locker, e
 	}
 }
 
-var user, pathKey = keyfuncs.Header("User"), keyfuncs.PathValue("key")
-
-func (s *simulation) routes(p *pod) http.Handler {
-	options := func(more ...middleware.Option) []middleware.Option {
-		return append(more, middleware.WithTTL(ttl), middleware.WithWait(wait), middleware.WithCaller(user),
-			middleware.WithDeny(middleware.OpenAIErrors), middleware.WithObserver(s.observer(p)))
-	}
-	mux := http.NewServeMux()
-	handle := func(r route, g *middleware.Guard, h http.HandlerFunc) {
-		mux.Handle(fmt.Sprintf("POST /%s/{key}", r), httplock.Wrap(g)(h))
-	}
-	sharer := must(join.For(p.locks))
-	handle(lockRoute, must(middleware.NewGuard(p.locks, pathKey, options()...)), s.stream)
-	handle(interruptRoute, must(middleware.NewGuard(p.locks, pathKey, options(middleware.WithInterrupt(wait))...)), s.stream)
-	handle(joinRoute, must(middleware.NewGuard(p.locks, pathKey, options(middleware.WithJoin(sharer))...)), s.stream)
-
-	outageWait := middleware.WithOutageWait(ttl / 2)
-	payments := preset.PaymentsConfig{User: user, Resource: pathKey}
-	handle(paymentRoute, must(preset.Payments(p.locks, payments, options(outageWait, middleware.WithMaxHold(maxHold))...)), s.pay)
-
-	chat := s.chatGuard(p, options(outageWait))
-	handle(chatRoute, chat, s.stream)
-	mux.HandleFunc("POST /chat/{key}/stop", chat.Stop)
-	mux.HandleFunc("GET /chat/{key}/stream", chat.Resume)
-
-	jobs := must(once.New(p.locks, "jobs", time.Hour, once.WithTTL(ttl), once.WithWait(wait), once.WithObserver(s.observer(p))))
-	mux.HandleFunc("POST /job/{key}", func(w http.ResponseWriter, r *http.Request) { s.consume(w, r, jobs) })
-	return mux
-}
-
-func (s *simulation) chatGuard(p *pod, options []middleware.Option) *middleware.Guard {
-	estimate := quota.WithEstimate(func(*http.Request, []byte) quota.Estimate { return quota.Estimate{Prompt: reservedTokens} })
-	p.budget = must(quota.For(p.locks, []quota.Scope{{Subject: user, Limits: limits}}, estimate))
-	options = append(options, middleware.WithQuota(p.budget))
-	if !s.hasStreams() {
-		options = append(options, middleware.WithJoin(must(join.For(p.locks))), middleware.WithReplay(must(replay.For(p.locks, time.Hour))))
-		return must(middleware.NewGuard(p.locks, keyfuncs.Join(user, pathKey), options...))
-	}
-	p.pool = must(slots.New(p.locks, slots.Config{Name: "model", Size: poolSize, Wait: wait}))
-	return must(preset.Chat(p.locks, preset.ChatConfig{User: user, Session: pathKey}, append(options, middleware.WithSlots(p.pool, user))...))
-}
-
-// outerMiddleware adds the visit to the context, and applies the header Timeout as chi's middleware would.
-func (s *simulation) outerMiddleware(p *pod, next http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		v := &visit{pod: p, user: r.Header.Get("User"), messageID: r.Header.Get("Idempotency-Key"), arrived: time.Now()}
-		s.locked(func() { s.visits = append(s.visits, v) })
-		defer s.locked(func() { v.left = time.Now() })
-		ctx := context.WithValue(r.Context(), visitKey{}, v)
-		if timeout, err := time.ParseDuration(r.Header.Get("Timeout")); err == nil {
-			var cancel context.CancelFunc
-			ctx, cancel = context.WithTimeout(ctx, timeout)
-			defer cancel()
-		}
-		next.ServeHTTP(w, r.WithContext(ctx))
-		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
-			w.WriteHeader(http.StatusGatewayTimeout)
-		}
-	})
-}
-
 func (s *simulation) observer(p *pod) lock.Observer {
 	return func(ctx context.Context, event lock.Event) {
 		s.mu.Lock()
@@ -179,7 +123,7 @@ func (s *simulation) observer(p *pod) lock.Observer {
 	}
 }
 
-// A serverLog turns the log of net/http, which has the panics of handlers, into violations.
+// A serverLog turns the logs of net/http and gin, which have the panics of handlers, into violations.
 type serverLog struct{ *simulation }
 
 func (l serverLog) Write(line []byte) (int, error) {

@@ -73,6 +73,9 @@ func (s *simulation) checkProgress() {
 			s.violation("only %d of %d messages to /%s were served", served[r], n, r)
 		}
 	}
+	if s.reuses == 0 {
+		s.violation("no request was rejected for reusing an Idempotency-Key")
+	}
 	faults := 0
 	for _, kind := range allFaults {
 		faults += s.faults[kind]

@@ -25,9 +25,20 @@ func (s *simulation) checkResponse(m *message, resp response) {
 		s.violation("%s has received a response that looks complete, with %d of %d events", m.id, len(resp.events), m.steps)
 	case resp.looksComplete():
 		m.served = true
+	case resp.reason == "reused":
+		s.checkReuse(m)
 	case !resp.cleanEnd, resp.status == http.StatusGatewayTimeout:
 	case !slices.Contains(finalReasons, resp.reason) && !slices.Contains(temporaryReasons, resp.reason):
 		s.violation("%s has received the unexpected denial %d %q", m.id, resp.status, resp.reason)
+	}
+}
+
+// checkReuse checks that another message explains the reason "reused". The caller holds the mutex.
+func (s *simulation) checkReuse(m *message) {
+	s.reuses++
+	conflicts := func(v *visit) bool { return v.message != nil && v.message != m && v.message.operation == m.operation }
+	if !m.route.recorded() || !slices.ContainsFunc(s.visits, conflicts) {
+		s.violation("%s was rejected as reused, but no other message shares its record", m.id)
 	}
 }
 
@@ -35,14 +46,15 @@ func (s *simulation) checkResponse(m *message, resp response) {
 // A follower also gets the denial of its leader on another pod. The caller holds the mutex.
 func (s *simulation) checkOutage(m *message, p *pod, sent time.Time) {
 	disturbed := func(p *pod) bool { return p.disturbed(sent.Add(-ttl), time.Now()) }
-	disturbedLeader := func(v *visit) bool { return v.messageID == m.id && disturbed(v.pod) }
+	disturbedLeader := func(v *visit) bool { return v.message == m && disturbed(v.pod) }
 	if !disturbed(p) && !slices.ContainsFunc(s.visits, disturbedLeader) {
 		s.violation("%v has rejected %s as unavailable without a fault", p, m.id)
 	}
 }
 
-// checkRecords retries the messages whose handlers have finished, and expects their results. It also
-// retries the messages whose handlers have never run, because a claim must not block them.
+// checkRecords retries the messages whose handlers have finished, and expects their results. Other
+// messages of the same operation must be rejected. It also retries the operations that have never
+// run, because a claim must not block them.
 func (s *simulation) checkRecords() {
 	for i, m := range s.messages {
 		if !m.route.recorded() {
@@ -51,8 +63,9 @@ func (s *simulation) checkRecords() {
 		var finished []*run
 		var mustRun bool
 		s.locked(func() {
-			runs := s.runsWhere(func(r *run) bool { return r.message == m })
-			mustRun = len(runs) == 0 && !m.losesLease && s.doubtfulVisits(func(v *visit) bool { return v.messageID == m.id }) == 0
+			runs := s.runsWhere(func(r *run) bool { return r.message.operation == m.operation })
+			doubtful := s.doubtfulVisits(func(other *message) bool { return other.operation == m.operation })
+			mustRun = len(runs) == 0 && !m.losesLease && doubtful == 0
 			finished = slices.DeleteFunc(runs, func(r *run) bool { return !mustBeRecorded(r) })
 		})
 		if len(finished) == 0 && !mustRun {
@@ -61,9 +74,15 @@ func (s *simulation) checkRecords() {
 		resp := s.send(sender{message: m, pod: i % podCount, attempts: 1})
 		s.locked(func() {
 			switch {
-			case mustRun && slices.Contains([]string{"in_progress", "outcome_unknown", "cut_short"}, resp.reason):
-				s.violation("%s has never run, but its retry has received %+v", m.id, resp)
-			case !mustRun && (!resp.looksComplete() || resp.runID() != finished[0].id):
+			case mustRun:
+				if slices.Contains([]string{"in_progress", "outcome_unknown", "cut_short", "reused"}, resp.reason) {
+					s.violation("%s has never run, but its retry has received %+v", m.id, resp)
+				}
+			case finished[0].message != m:
+				if resp.reason != "reused" {
+					s.violation("%s reuses the Idempotency-Key of %v, but has received %+v", m.id, finished[0], resp)
+				}
+			case !resp.looksComplete() || resp.runID() != finished[0].id:
 				s.violation("%v has finished, but its retry has received %+v", finished[0], resp)
 			}
 		})
@@ -88,11 +107,11 @@ func mustBeRecorded(r *run) bool {
 func (s *simulation) checkRuns() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	latest := make(map[*message]*run)
+	latest := make(map[*operation]*run)
 	for _, r := range s.runs {
 		m := r.message
-		earlier := latest[m]
-		latest[m] = r
+		earlier := latest[m.operation]
+		latest[m.operation] = r
 		// The function of once.Do runs again after it has returned an error.
 		failedJob := earlier != nil && m.route == jobRoute && earlier.cause != nil && !earlier.finished && !earlier.ended.After(r.started)
 		if earlier != nil && m.route.recorded() && !failedJob {
@@ -104,20 +123,20 @@ func (s *simulation) checkRuns() {
 	}
 }
 
-// checkStop checks that a named Stop interrupts its own message, and no other.
+// checkStop checks that a named Stop interrupts its own operation, and no other.
 func (s *simulation) checkStop(r *run) {
 	const deliveryTime = 500 * time.Millisecond
-	m, p := r.message, r.visit.pod
-	if errors.Is(r.cause, lock.ErrInterrupted) && m.stopSent.IsZero() {
+	op, p := r.message.operation, r.visit.pod
+	if errors.Is(r.cause, lock.ErrInterrupted) && op.stopSent.IsZero() {
 		s.violation("%v was interrupted without a Stop", r)
 	}
-	stopHasExpired := r.visit.arrived.Sub(m.stopSent) > time.Minute
+	stopHasExpired := r.visit.arrived.Sub(op.stopSent) > time.Minute
 	diedFirst := !p.alive() && !p.died.After(r.ended)
-	if m.stopped.IsZero() || stopHasExpired || diedFirst || p.disturbed(r.visit.arrived.Add(-ttl), r.ended) {
+	if op.stopped.IsZero() || stopHasExpired || diedFirst || p.disturbed(r.visit.arrived.Add(-ttl), r.ended) {
 		return
 	}
-	cameFirst := m.stopped.Before(r.visit.arrived)
-	if cameFirst || (r.cancelled.Sub(m.stopped) > deliveryTime && r.ended.Sub(m.stopped) > deliveryTime) {
+	cameFirst := op.stopped.Before(r.visit.arrived)
+	if cameFirst || (r.cancelled.Sub(op.stopped) > deliveryTime && r.ended.Sub(op.stopped) > deliveryTime) {
 		s.violation("%v has continued after its Stop", r)
 	}
 }

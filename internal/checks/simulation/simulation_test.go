@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gin-gonic/gin"
 	"github.com/redis/go-redis/v9/logging"
 
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
@@ -16,7 +17,9 @@ import (
 
 const (
 	podCount = 3
+	ginPod   = 2 // the index of the pod that uses gin instead of http.ServeMux
 	ttl      = 4 * time.Second
+	shortTTL = ttl / 2           // of some messages, which use the same keys and Lockers as the others
 	duration = 180 * time.Second // of the load and the faults
 
 	// recoveryTime covers a lease of a dead pod, a reservation, which lasts for ten seconds, and
@@ -28,6 +31,7 @@ var seedFlag = flag.Uint64("seed", 1, "seed of the requests and the faults")
 
 func TestMain(m *testing.M) {
 	logging.Disable() // go-redis logs each failed dial
+	gin.SetMode(gin.ReleaseMode)
 	os.Exit(m.Run())
 }
 
