@@ -2,7 +2,6 @@ package redsynclock_test
 
 import (
 	"context"
-	"errors"
 	"net"
 	"strconv"
 	"sync/atomic"
@@ -99,34 +98,39 @@ func TestSilentConnectionsFailOneRequestAtMost(t *testing.T) {
 // wrapper hides the type of a client from the Locker.
 type wrapper struct{ redis.UniversalClient }
 
-// slowLogin returns a client whose logins take longer than the Locker's timeout.
-func slowLogin(t *testing.T, store *bubble.Store) redis.UniversalClient {
+// loginTime is longer than the Locker's timeout.
+const loginTime = 700 * time.Millisecond
+
+// slowLogin returns the options of a client whose logins take loginTime.
+func slowLogin(store *bubble.Store) *redis.Options {
 	options := store.NewLink().Options()
 	options.CredentialsProviderContext = func(ctx context.Context) (string, string, error) {
-		base.Sleep(ctx, 700*time.Millisecond)
+		base.Sleep(ctx, loginTime)
 		return "", "", ctx.Err()
 	}
-	return dialWith(t, options)[0]
+	return options
 }
 
+// A wrapped client uses its own pools. Since go-redis 9.23, pipelines have a separate pool by default.
+// The probe of the circuit breaker then cannot reuse the acquire's connection, and needs another login.
 func TestSlowLoginOutlastsTheFirstRequest(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := bubble.NewStore(t, bubble.Single)
-		for _, client := range []redis.UniversalClient{slowLogin(t, store), wrapper{slowLogin(t, store)}} {
-			l := open(t, []redis.UniversalClient{client})
-			require.ErrorIs(t, lockOnce(t, l, "first"), lock.ErrUnavailable)
-			time.Sleep(time.Second)
-			lease, err := l.Acquire(t.Context(), "second", lock.Options{TTL: longTTL})
-			require.NoError(t, err)
-			err = lease.Release(t.Context())
-			if _, wrapped := client.(wrapper); wrapped && errors.Is(err, lock.ErrUnavailable) {
-				// Since go-redis 9.23, the application's client has a separate pool for pipelines, such as an
-				// acquire. The first release therefore needs another login, and must finish in the background.
-				time.Sleep(time.Second)
-			} else {
-				require.NoError(t, err)
-			}
-			require.NoError(t, lockOnce(t, l, "second"))
+		onePool := slowLogin(store)
+		onePool.PipelinePoolSize = -1
+		for _, tt := range []struct {
+			name     string
+			client   redis.UniversalClient
+			recovery time.Duration
+		}{
+			{"plain", dialWith(t, slowLogin(store))[0], time.Second},
+			{"wrapped, one pool", wrapper{dialWith(t, onePool)[0]}, time.Second},
+			{"wrapped, default pools", wrapper{dialWith(t, slowLogin(store))[0]}, time.Second + loginTime},
+		} {
+			l := open(t, []redis.UniversalClient{tt.client})
+			require.ErrorIs(t, lockOnce(t, l, "first"), lock.ErrUnavailable, tt.name)
+			time.Sleep(tt.recovery)
+			require.NoError(t, lockOnce(t, l, "second"), tt.name)
 		}
 	})
 }
@@ -136,7 +140,7 @@ func TestAcquireAbandonedDuringTheLoginIsNeverSent(t *testing.T) {
 		store := bubble.NewStore(t, bubble.Single)
 		connect(t, store) // loads the scripts, so that an acquire would leave a fence
 		keys := store.Servers[0].Keys()
-		l := open(t, []redis.UniversalClient{slowLogin(t, store)})
+		l := open(t, dialWith(t, slowLogin(store)))
 		require.ErrorIs(t, lockOnce(t, l, "abandoned"), lock.ErrUnavailable)
 		time.Sleep(5 * time.Second)
 		assert.Equal(t, keys, store.Servers[0].Keys())
