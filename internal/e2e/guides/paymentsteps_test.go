@@ -1,7 +1,6 @@
 package guides_test
 
 import (
-	"context"
 	"encoding/json"
 	"net/http"
 	"os"
@@ -13,7 +12,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -36,21 +34,13 @@ func TestPaymentDemoStartsWithOneCommandAndCleansUp(t *testing.T) {
 	t.Cleanup(func() { _ = os.RemoveAll(temp) })
 	require.NoError(t, os.Chmod(temp, 0o777|os.ModeSticky)) // PostgreSQL can run as another user.
 
-	cmd := exec.Command("sh", "-c", "exec "+blocks[0])
-	cmd.Dir = checkout
-	cmd.Env = slices.Concat(os.Environ(), noPaymentSettings, []string{"ADDR=127.0.0.1:0", "TMPDIR=" + temp})
-	demo := proctest.Start(t, cmd)
-	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute) // The command compiles a program.
-	defer cancel()
-	line, err := demo.Await(ctx, "serving on")
-	require.NoError(t, err)
+	env := slices.Concat(noPaymentSettings, []string{"ADDR=127.0.0.1:0", "TMPDIR=" + temp})
+	demo := startShell(t, checkout, "exec "+blocks[0], "serving on", env...)
 	assert.Contains(t, demo.Output(), "a temporary PostgreSQL and a simulated provider")
 
-	requests := exec.CommandContext(ctx, "sh", "-ec", strings.ReplaceAll(blocks[1], "localhost:8080", submatches(`http://(\S+)`, line)[0]))
-	requests.Env = append(os.Environ(), "no_proxy=*")
-	output, err := requests.CombinedOutput()
-	require.NoError(t, err, "%s", output)
-	checkStatuses(t, blocks[1], string(output))
+	addr := submatches(`serving on http://(\S+)`, demo.Output())[0]
+	script := strings.ReplaceAll(blocks[1], "localhost:8080", addr) + "echo finished"
+	checkStatuses(t, script, startShell(t, checkout, script, "finished", "no_proxy=*").Output())
 	assert.NotRegexp(t, "WARN|ERROR|not delivered", demo.Output())
 
 	pidFiles, err := filepath.Glob(temp + "/*/data/postmaster.pid")
