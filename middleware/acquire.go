@@ -44,7 +44,7 @@ func queueBehind(o lock.Options, wait time.Duration) lock.Options {
 // context of the lease.
 func (req *request) acquire(o lock.Options) (err error) {
 	g := req.guard
-	env := guard.Env{Problems: &g.problems, Responses: g.responses, Wait: req.outageWait}
+	env := guard.Env{Problems: &g.problems, Responses: g.responses, Wait: req.outageWait, ByCaller: g.caller != nil}
 	env.RequireRedis = g.fallback == nil && stores.KindOf(g.locks) == stores.Redis
 	s := &scope{Context: guard.Context{Context: req.ctx, Env: env}, guard: g, key: req.key, shared: req.run != nil}
 	req.scope = s

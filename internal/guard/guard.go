@@ -29,6 +29,9 @@ type Env struct {
 	// must then reject them too, instead of continuing in the memory of one process.
 	RequireRedis bool
 
+	// ByCaller is true if WithCaller names the user of each recorded request.
+	ByCaller bool
+
 	// LookUpOnly is true if the guard needs only the result of a Recorder's Replay. Package replay
 	// then returns nil for a recorded response, without decompressing or writing it.
 	LookUpOnly bool

@@ -60,7 +60,7 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 	r := c.tombstone(middleware.OutcomeUnknown) // unless the hooks return
 	defer func() {
 		if r != nil {
-			c.Write(ctx, c.result(r), func() operation.Result { return c.result(c.tombstone(middleware.ResponseTooLarge)) })
+			c.Write(ctx, c.result(r, copied), func() operation.Result { return c.result(c.tombstone(middleware.ResponseTooLarge), copied) })
 		} else {
 			c.Drop(ctx)
 		}
@@ -96,7 +96,7 @@ func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause erro
 		return c.tombstone(middleware.CutShort)
 	case !c.of.storable(answer), isEvent(c.entry) && !c.of.hasStorable && answer.Status/100 != 2:
 		return nil
-	case !c.entry.Keyed && (transcript.Personal(copied.Head.Header, copied.Header) || transcript.Private(copied.Header)):
+	case c.tooPrivate(copied):
 		guard.Report(ctx, privateResponse, nil)
 		return nil
 	case errors.Is(copied.Err, transcript.ErrTooLong) && !transcript.Bodiless(c.r.Method, copied.Head.Status):
@@ -111,13 +111,29 @@ func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause erro
 	}}
 }
 
-// result returns the stored form of r, which can be nil.
-func (c *claim) result(r *record) operation.Result {
+// tooPrivate reports whether the header of a response forbids its record.
+func (c *claim) tooPrivate(copied *transcript.Copy) bool {
+	switch {
+	case c.entry.Keyed:
+		return false
+	case c.of.private && guard.From(c.r.Context()).ByCaller:
+		return transcript.VariesByClient(copied.Header)
+	}
+	return isPrivate(copied)
+}
+
+func isPrivate(copied *transcript.Copy) bool {
+	return transcript.Personal(copied.Head.Header, copied.Header) || transcript.Private(copied.Header)
+}
+
+// result returns the stored form of r, which can be nil. A private response gets no copy for the
+// first release, which does not compare callers.
+func (c *claim) result(r *record, copied *transcript.Copy) operation.Result {
 	if r == nil {
 		return operation.Result{}
 	}
 	result := operation.Result{Data: c.encode(r)}
-	if legacyID, ok := c.of.legacyID(c.entry); ok {
+	if legacyID, ok := c.of.legacyID(c.entry); ok && !isPrivate(copied) {
 		result.CopyID, result.CopyData = legacyID, r.withLegacyWork(legacyID.Name).encode()
 	}
 	return result

@@ -23,6 +23,7 @@ type config struct {
 	bytes       int64
 	repeatable  bool
 	keyRequired bool
+	private     bool
 	storable    func(Response) bool
 	complete    func(Response) bool // nil: the rules of Complete, applied while the handler writes
 
@@ -78,11 +79,23 @@ func WithRequiredKey() Option {
 // 0, records no such request.
 //
 // A response is not recorded if it has Set-Cookie, Cache-Control: private or no-store, or Vary: *
-// or User-Agent, or if middleware.WithJoin could not share it. A disconnect cancels the handler
-// of such a request. If it then leaves no whole response, the next request runs it again.
+// or User-Agent, or if middleware.WithJoin could not share it; see also [WithPrivate]. A disconnect
+// cancels the handler of such a request. If it then leaves no whole response, the next request runs
+// it again.
 func WithUnkeyed(keep time.Duration) Option {
 	err := base.ErrorIf(keep < 0 || (keep > 0 && keep < time.Millisecond), "WithUnkeyed: %v: must be 0, or a millisecond or more: is the unit missing?", keep)
 	return base.Option(err, func(c *config) { c.unkeyed = keep })
+}
+
+// WithPrivate lets [WithUnkeyed] record a private response, and replay it to the same caller. A
+// response is then recorded despite Cache-Control: private or no-store, and despite Set-Cookie. The
+// cookie is neither stored nor replayed, so the option does not suit a login. The rules for Vary
+// still apply.
+//
+// The option has no effect unless the guard has middleware.WithCaller. The guard's observer then
+// receives a warning for the first response that is not recorded.
+func WithPrivate() Option {
+	return base.Option(nil, func(c *config) { c.private = true })
 }
 
 // WithDetach sets how long the handler of a request with an Idempotency-Key continues after its

@@ -251,7 +251,8 @@ var (
 		Message: "a response is too large to be recorded, so it cannot be replayed; raise replay.WithMaxResponse"}
 	privateResponse = degrade.Problem{Feature: degrade.Replay, Cause: "private_response",
 		Message: "WithUnkeyed does not record a response with Set-Cookie, Cache-Control: private or no-store, " +
-			"or Vary: * or User-Agent; remove that header, or send an Idempotency-Key"}
+			"or Vary: * or User-Agent; remove that header, or send an Idempotency-Key; except for Vary, " +
+			"you can also use replay.WithPrivate together with middleware.WithCaller"}
 	notSaved = degrade.Problem{Feature: degrade.Replay, Cause: "not_saved",
 		Message: "a transactional route answered 2xx without replay.Save, so a crash can repeat its changes: " +
 			"call Save in the handler's transaction, or give the route a Recorder without WithTransactions"}

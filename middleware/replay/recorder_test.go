@@ -248,14 +248,11 @@ func TestSamePromptOfAnotherUserIsNotReplayed(t *testing.T) {
 // Without an Idempotency-Key, private and incomplete responses are not stored, and range and
 // conditional requests are not looked up.
 func TestUnkeyedUncacheableResponsesAreNotReplayed(t *testing.T) {
-	header := func(name, value string) http.HandlerFunc {
-		return func(w http.ResponseWriter, _ *http.Request) { w.Header().Set(name, value) }
-	}
 	for name, handler := range map[string]http.HandlerFunc{
-		"cookie":    header("Set-Cookie", "a=b"),
-		"private":   header("Cache-Control", "max-age=1, Private"),
-		"no-store":  header("Cache-Control", "no-store"),
-		"vary":      header("Vary", "Accept, *"),
+		"cookie":    settingHeader("Set-Cookie", "a=b"),
+		"private":   settingHeader("Cache-Control", "max-age=1, Private"),
+		"no-store":  settingHeader("Cache-Control", "no-store"),
+		"vary":      settingHeader("Vary", "Accept, *"),
 		"5xx":       func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) },
 		"cut short": func(w http.ResponseWriter, _ *http.Request) { panic(http.ErrAbortHandler) },
 		"too large": func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(sitetest.Noise(2 << 20))) },

@@ -154,8 +154,13 @@ func trailers(declared []string, h http.Header) (t http.Header) {
 // Personal reports whether a response is valid for only one client, because the handler set a
 // cookie, or Vary contains * or User-Agent. header includes the values from outer middleware.
 func Personal(c Changes, header http.Header) bool {
+	return len(c.Values("Set-Cookie")) > 0 || VariesByClient(header)
+}
+
+// VariesByClient reports whether Vary contains * or User-Agent.
+func VariesByClient(header http.Header) bool {
 	vary := Values(header, "Vary")
-	return len(c.Values("Set-Cookie")) > 0 || has(vary, "*") || has(vary, "User-Agent")
+	return has(vary, "*") || has(vary, "User-Agent")
 }
 
 // Private reports whether Cache-Control contains private or no-store.
