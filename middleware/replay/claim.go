@@ -13,6 +13,7 @@ import (
 	"github.com/reqlock/reqlock/internal/guard/memlimit"
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/response/blocks"
+	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/response/transcript"
 	"github.com/reqlock/reqlock/internal/stores/operation"
 	"github.com/reqlock/reqlock/middleware"
@@ -41,9 +42,29 @@ func (c *claim) encode(r *record) string {
 // Writer implements [middleware.Claim].
 func (c *claim) Writer(w http.ResponseWriter) http.ResponseWriter {
 	var teed http.ResponseWriter
-	c.tee, teed = transcript.NewTee(w, c.of.maxResponse, &c.memory, c.entry.Keyed && c.of.detach > 0)
+	detached := c.entry.Keyed && c.of.detach > 0
+	c.tee, teed = transcript.NewTee(w, c.of.maxResponse, &c.memory, detached)
 	c.tee.Request = c.r
+	if !detached {
+		c.tee.Wanted = c.mayRecord
+	}
 	return c.tap.Wrap(teed, modelapi.ReadAll)
+}
+
+// mayRecord reports whether a response that the handler is still writing can become a record.
+func (c *claim) mayRecord(copied *transcript.Copy) bool {
+	status, limit := copied.Head.Status, c.of.maxResponse
+	unstorable := !c.of.hasStorable && !Storable(Response{Status: status})
+	tooLong := int64(copied.Length) > limit.Bytes && (!limit.Elastic || copied.Length > blocks.MaxBody)
+	// With an Idempotency-Key, the end of such a response still decides what a retry gets.
+	if !c.entry.Keyed && (unstorable || tooLong || c.tooPrivate(copied)) {
+		return false
+	}
+	if c.r.Context().Err() == nil || copied.Length >= 0 {
+		return true
+	}
+	// The guard treats no other response of a cancelled handler as whole.
+	return copied.Late && status/100 == 2 && (isEvent(c.entry) || respwriter.DeclaresJSON(copied.Header))
 }
 
 // End implements [middleware.Claim].

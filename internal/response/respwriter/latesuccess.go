@@ -66,16 +66,18 @@ func (l *LateSuccess) InOnePiece() bool { return l != nil && !l.broken }
 // IsJSONDocument reports whether the body is one complete object or array, and h declares it as
 // JSON. Call it after the handler has returned.
 func (l *LateSuccess) IsJSONDocument(h http.Header) bool {
-	if l == nil {
-		return false
-	}
-	kind, _, _ := mime.ParseMediaType(h.Get("Content-Type"))
-	if kind != "application/json" && !strings.HasSuffix(kind, "+json") {
+	if l == nil || !DeclaresJSON(h) {
 		return false
 	}
 	err := l.scanner.End()
 	l.broken = l.broken || err != nil // End reports the error only once, and nested guards share l.
 	return !l.broken && l.values.count == 1 && l.values.isContainer
+}
+
+// DeclaresJSON reports whether the Content-Type is JSON.
+func DeclaresJSON(h http.Header) bool {
+	kind, _, _ := mime.ParseMediaType(h.Get("Content-Type"))
+	return kind == "application/json" || strings.HasSuffix(kind, "+json")
 }
 
 // LateSuccess returns the response of the handler from [Writer.DiscardLateError], or nil.
