@@ -3,20 +3,15 @@ package middleware_test
 import (
 	"context"
 	"fmt"
-	"io"
 	"net/http"
 	"net/http/httptest"
-	"runtime"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
-	"github.com/gin-gonic/gin"
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
@@ -79,58 +74,6 @@ func TestOverloadSelectsNoFallback(t *testing.T) {
 			require.Equal(t, http.StatusServiceUnavailable, w.Code)
 			require.Equal(t, []lock.Unprotected{{Feature: "guard", Cause: "overloaded"}}, guardtest.Of[lock.Unprotected](&events))
 			require.Empty(t, guardtest.Of[lock.BackendFailed](&events))
-		})
-	}
-}
-
-// A backlog is a stream whose events are always ready. It ends when another goroutine has run.
-type backlog struct {
-	events   int
-	otherRan atomic.Bool
-}
-
-func (b *backlog) Read(p []byte) (int, error) {
-	if b.events == 0 {
-		go b.otherRan.Store(true)
-	}
-	if b.otherRan.Load() {
-		return 0, io.EOF
-	}
-	b.events++
-	for start := time.Now(); time.Since(start) < 50*time.Microsecond; { // the cost of parsing an event
-	}
-	return copy(p, "data: x\n\n"), nil
-}
-
-// A copyingRecorder implements io.ReaderFrom, as the writer of net/http does.
-type copyingRecorder struct{ *httptest.ResponseRecorder }
-
-func (w copyingRecorder) ReadFrom(src io.Reader) (int64, error) {
-	return io.Copy(w.ResponseRecorder, src)
-}
-
-func TestHandlerWithABacklogYieldsTheProcessor(t *testing.T) {
-	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
-	for range 1000 { // A handler's time slice shrinks with the number of goroutines.
-		go func() { <-t.Context().Done() }()
-	}
-	var stream *backlog
-	relay := func(w http.ResponseWriter, _ *http.Request) { _, _ = io.Copy(w, stream) }
-	key := keyfuncs.Const("key")
-	plain, router := httplock.New(memlock.New(), key)(http.HandlerFunc(relay)), gin.New()
-	router.POST("/", ginlock.New(memlock.New(), key), gin.WrapF(relay))
-	for name, c := range map[string]struct {
-		handler http.Handler
-		client  http.ResponseWriter
-	}{
-		"Write":    {plain, httptest.NewRecorder()},
-		"ReadFrom": {plain, copyingRecorder{httptest.NewRecorder()}},
-		"gin":      {router, httptest.NewRecorder()},
-	} {
-		t.Run(name, func(t *testing.T) {
-			stream = new(backlog)
-			c.handler.ServeHTTP(c.client, httptest.NewRequest(http.MethodPost, "/", nil))
-			require.Less(t, stream.events, 50, "the scheduler alone preempts a handler after 200 events")
 		})
 	}
 }

@@ -3,10 +3,15 @@ package lag
 import (
 	"io"
 	"runtime"
+	"sync/atomic"
 	"time"
 )
 
 const (
+	// starvedDelay is the wait for a processor from which handlers yield. It is well below
+	// maxReadDelay, and above the delay that a few computations cause.
+	starvedDelay = 100 * time.Millisecond
+
 	// maxRound is the processor time in which each goroutine should run once. A relayed stream has
 	// about four goroutines and only one of them is busy, so a round takes a quarter of this time.
 	maxRound = 100 * time.Millisecond
@@ -26,7 +31,8 @@ var epoch = time.Now()
 //
 // A handler that relays a stream and has fallen behind never blocks, so the scheduler lets it run
 // for 10 ms. With a thousand such handlers, any other goroutine waits for seconds. A Burst shortens
-// that time slice as the number of goroutines grows. The zero value is ready to use.
+// that time slice as the number of goroutines grows. It does so only while a goroutine is starved,
+// because each yield gives a whole time slice to any computation. The zero value is ready to use.
 type Burst struct{ start, latest time.Duration }
 
 // Yield must be called before each write of a response. The first write needs no call.
@@ -35,12 +41,39 @@ func (b *Burst) Yield() {
 	switch slice := now - b.start; {
 	case b.latest == 0, now-b.latest > maxBurstGap:
 		b.start = now
-	case slice > minSlice && slice*time.Duration(runtime.NumGoroutine()) > maxRound:
+	case slice > minSlice && slice*time.Duration(runtime.NumGoroutine()) > maxRound && scheduler.starved(now):
 		runtime.Gosched()
 		now = time.Since(epoch)
 		b.start = now
 	}
 	b.latest = now
+}
+
+// A probe measures the wait for a processor with a goroutine of its own, so that no handler waits.
+type probe struct {
+	waiting atomic.Bool
+	start   atomic.Int64 // start of the latest measurement, since epoch
+}
+
+// scheduler is shared by all guards, because their handlers compete for the same processors.
+var scheduler probe
+
+// starved reports whether the probe's goroutine is still waiting after starvedDelay. It starts at
+// most one measurement in each time slice.
+func (p *probe) starved(now time.Duration) bool {
+	age := now - time.Duration(p.start.Load())
+	if p.waiting.Load() {
+		return age > starvedDelay
+	}
+	if age.Abs() > maxBurstGap { // The age can be negative after a test with a fake clock.
+		p.start.Store(int64(now))
+		p.waiting.Store(true)
+		go func() {
+			runtime.Gosched() // A new goroutine runs before the others.
+			p.waiting.Store(false)
+		}()
+	}
+	return false
 }
 
 // Reader returns a reader that calls Yield before each read from r.
