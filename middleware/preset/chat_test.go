@@ -66,6 +66,9 @@ func eachChatBackend(t *testing.T, test func(*testing.T, chatBackend)) {
 	if !testkit.Full {
 		return
 	}
+	withRedis("redislock-serverless", func(t *testing.T) func(*redistest.Server) lock.Locker {
+		return func(s *redistest.Server) lock.Locker { return openServerless(t, s) }
+	})
 	withRedis("pglock", func(t *testing.T) func(*redistest.Server) lock.Locker {
 		db := pgtest.Pool(t, pgtest.Start(t).URL("postgres"))
 		require.NoError(t, pglock.Migrate(t.Context(), db))
@@ -287,6 +290,17 @@ func TestSameTextAfterTheFinalEventRunsAgain(t *testing.T) {
 			assert.Equal(t, "second", second.wait())
 		}
 	})
+}
+
+func TestDoubleClickRunsOnceIfScriptsCannotPublish(t *testing.T) {
+	t.Parallel()
+	model, server := newScriptedModel(), redistest.Start(t)
+	s := startChat(t, func() (lock.Locker, lock.Locker) { return openServerless(t, server), nil }, model, nil)
+	require.True(t, s.send(chatRequest{user: "ann", id: "first", text: "hi"}).begun())
+	second := s.send(chatRequest{pod: 1, user: "ann", id: "second", text: "hi"})
+	second.begun()
+	model.complete()
+	assert.Equal(t, "first", second.wait())
 }
 
 func TestRetryAfterTheFinalEventGetsTheSameAnswer(t *testing.T) {

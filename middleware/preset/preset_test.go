@@ -25,6 +25,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
+	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
@@ -44,6 +45,16 @@ func openRedsync(t *testing.T, client *redis.Client, opts ...redsynclock.Option)
 	return locks
 }
 
+// openServerless returns a Locker whose scripts cannot publish.
+func openServerless(t *testing.T, server *redistest.Server) lock.Locker {
+	client := redistest.Serverless.Client(&redis.Options{Addr: server.Addr()})
+	defer client.Close()
+	locks, err := redislock.New(client, redislock.WithObserver(new(guardtest.Events).Observe))
+	require.NoError(t, err)
+	t.Cleanup(func() { assert.NoError(t, locks.Close()) })
+	return locks
+}
+
 // eachLocker runs test with the Lockers of two pods.
 func eachLocker(t *testing.T, test func(t *testing.T, a, b lock.Locker)) {
 	t.Parallel()
@@ -54,6 +65,10 @@ func eachLocker(t *testing.T, test func(t *testing.T, a, b lock.Locker)) {
 	t.Run("redislock", func(t *testing.T) {
 		server := redistest.Start(t)
 		test(t, sitetest.OpenLocks(t, server), sitetest.OpenLocks(t, server))
+	})
+	t.Run("redislock-serverless", func(t *testing.T) {
+		server := redistest.Start(t)
+		test(t, openServerless(t, server), openServerless(t, server))
 	})
 	t.Run("redsynclock", func(t *testing.T) {
 		server := redistest.Start(t)

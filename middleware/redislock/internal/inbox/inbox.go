@@ -39,7 +39,7 @@ const (
 	Unopened Status = iota // no caller has needed the inbox yet
 	Opening
 	Up
-	Down // the inbox is reconnecting, and waiters poll
+	Down // the inbox is reconnecting, or scripts cannot publish to it; waiters poll
 )
 
 // Retry is sent on [Recipient.Grants] instead of a fence when the waiter must send
@@ -160,11 +160,11 @@ func (in *Inbox) Close() {
 	in.running.Close()
 }
 
-func (in *Inbox) setStatus(status Status) (previous Status) {
+func (in *Inbox) setStatus(status Status) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	previous, in.status = in.status, status
-	if previous != status {
+	if in.status != status {
+		in.status = status
 		close(in.changed)
 		in.changed = make(chan struct{})
 		for _, r := range in.recipients {
@@ -173,7 +173,6 @@ func (in *Inbox) setStatus(status Status) (previous Status) {
 			}
 		}
 	}
-	return previous
 }
 
 func (in *Inbox) deliver(message string) {
@@ -264,15 +263,15 @@ func (in *Inbox) run() {
 	var failingSince time.Time // first of consecutive failures on a reachable server
 	for pause := time.Duration(0); base.Sleep(in.ctx, pause); {
 		start := time.Now()
-		err := in.receive()
-		wasUp := in.setStatus(Down) == Up
-		if outcome := wire.Classify(err); wasUp || outcome == wire.Unsent || outcome == wire.Stale {
+		subscribed, err := in.receive()
+		in.setStatus(Down)
+		if outcome := wire.Classify(err); subscribed || outcome == wire.Unsent || outcome == wire.Stale {
 			failingSince = time.Time{}
 		} else if failingSince.IsZero() {
 			failingSince = start
 		}
 		if reason := in.restriction(err, failingSince); reason != nil {
-			in.server.WarnOnce("subscribe", fmt.Errorf("%w: a waiting request asks every 5 to 500 ms whether the key is free; allow SUBSCRIBE, and PUBLISH in scripts, on the channels %s*", reason, in.hub.Prefix))
+			in.warnOfPolling(reason)
 			pause = forbiddenPause
 			continue
 		}
@@ -283,12 +282,16 @@ func (in *Inbox) run() {
 	}
 }
 
+func (in *Inbox) warnOfPolling(reason error) {
+	in.server.WarnOnce("subscribe", fmt.Errorf("%w: a waiting request asks every 5 to 500 ms whether the key is free; allow SUBSCRIBE, and PUBLISH in scripts, on the channels %s*", reason, in.hub.Prefix))
+}
+
 // receive subscribes and delivers messages until the connection fails.
-func (in *Inbox) receive() error {
+func (in *Inbox) receive() (subscribed bool, err error) {
 	check, endCheck := lag.WithTimeout(in.ctx, in.hub.Timeouts.Call)
 	defer endCheck()
 	if err := in.server.CheckRestart(check); err != nil {
-		return wire.UnsentError{Err: err}
+		return false, wire.UnsentError{Err: err}
 	}
 	ctx, cancel := lag.WithTimeout(in.ctx, in.hub.Timeouts.Call)
 	defer cancel()
@@ -296,29 +299,48 @@ func (in *Inbox) receive() error {
 	closeSub := func() { _ = sub.Close() }
 	defer closeSub()
 	if err := sub.Subscribe(ctx, in.Channel); err != nil {
-		return err
+		return false, err
 	}
 	defer context.AfterFunc(in.ctx, closeSub)() // unblocks the read
 	watching, stop := context.WithCancel(in.ctx)
 	defer stop()
 	reading := withoutRedial()
+	var rights error                                     // result of the latest check
 	for timeout := in.hub.Timeouts.Step; ; timeout = 0 { // later reads are ended by watch
 		message, err := sub.ReceiveTimeout(reading, timeout)
 		if err != nil {
-			return err
+			return subscribed, err
 		}
 		in.received.Add(1)
 		switch m := message.(type) {
 		case *redis.Subscription:
-			if err := in.checkRights(); err != nil {
-				return err
+			rights = in.updateStatus()
+			if rights != nil && !errors.Is(rights, errPublishForbidden) {
+				return false, rights
 			}
-			in.setStatus(Up)
+			subscribed = true
 			in.running.Go(func() { in.watch(watching, sub) })
+		case *redis.Pong:
+			if rights != nil {
+				rights = in.updateStatus()
+			}
 		case *redis.Message:
 			in.deliver(m.Payload)
 		}
 	}
+}
+
+// updateStatus applies the result of checkRights to a subscribed inbox, and returns that result. The
+// subscription is needed even if scripts cannot publish, because followers send a plain PUBLISH.
+func (in *Inbox) updateStatus() error {
+	err := in.checkRights()
+	if err == nil {
+		in.setStatus(Up)
+	} else if errors.Is(err, errPublishForbidden) {
+		in.setStatus(Down)
+		in.warnOfPolling(err)
+	}
+	return err
 }
 
 // withoutRedial returns a cancelled context, which go-redis ignores when it reads or writes. If
@@ -371,8 +393,6 @@ func (in *Inbox) checkRights() error {
 // restriction returns why pub/sub is forbidden, or nil if err may be temporary.
 func (in *Inbox) restriction(err error, failingSince time.Time) error {
 	switch {
-	case errors.Is(err, errPublishForbidden):
-		return err
 	case wire.IsForbidden(err):
 		return fmt.Errorf("SUBSCRIBE: %w", err)
 	case !failingSince.IsZero() && time.Since(failingSince) >= unsupportedAfter*in.hub.Timeouts.Step:
