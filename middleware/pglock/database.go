@@ -216,16 +216,16 @@ func (db *database) try(ctx context.Context, timeout time.Duration, f func(conte
 	ctx, cancel = lag.WithTimeout(ctx, timeout)
 	defer cancel()
 	err = f(ctx, conn.Conn())
-	retry = db.release(conn, err)
+	retry = db.release(db.pool, conn, err)
 	if err != nil && ctx.Err() != nil {
 		return false, db.measure(ctx, start).Blame(err)
 	}
 	return retry, err
 }
 
-// release takes a connection whose latest statement has ended with err. It reports whether another
-// connection can cure that error.
-func (db *database) release(conn *pgxpool.Conn, err error) (retry bool) {
+// release takes a connection of pool whose latest statement has ended with err. It reports whether
+// another connection can cure that error.
+func (db *database) release(pool *pgxpool.Pool, conn *pgxpool.Conn, err error) (retry bool) {
 	usable := err == nil || (!conn.Conn().IsClosed() && sqlState(err) != readOnlyTransaction)
 	if usable {
 		conn.Release()
@@ -233,7 +233,7 @@ func (db *database) release(conn *pgxpool.Conn, err error) (retry bool) {
 	}
 	// If the server is silent, Release would block the pool's slot for 15 seconds.
 	db.closeHijacked(conn.Hijack())
-	db.pool.Reset() // the idle connections are probably broken too
+	pool.Reset() // the idle connections are probably broken too
 	return true
 }
 

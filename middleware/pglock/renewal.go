@@ -81,7 +81,12 @@ func (r *renewer) extend(ctx context.Context, batch []renewal) (tokens []string,
 	}()
 
 	var retry bool
-	conn, err := r.pool.Acquire(ctx)
+	pool := r.pool
+	conn, err := pool.Acquire(ctx)
+	if err != nil { // The server can refuse a new connection while a shared one still works.
+		pool = db.pool
+		conn, err = pool.Acquire(ctx)
+	}
 	if err != nil {
 		base.Sleep(ctx, reconnectPause)
 	} else {
@@ -89,7 +94,7 @@ func (r *renewer) extend(ctx context.Context, batch []renewal) (tokens []string,
 			tokens, err = pgx.CollectRows(rows, pgx.RowTo[string])
 			return err
 		}, args...)
-		retry = db.release(conn, err)
+		retry = db.release(pool, conn, err)
 	}
 	if retry {
 		r.pool.Reset()
