@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -20,6 +21,23 @@ import (
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
+
+func webhookGuard(t *testing.T) *middleware.Guard {
+	verify := func(*http.Request, []byte) error { return nil }
+	g, err := preset.Webhook(memlock.New(), preset.WebhookConfig{Source: "s", EventID: keyfuncs.Const("1"), Verify: verify},
+		middleware.WithObserver(new(guardtest.Events).Observe))
+	require.NoError(t, err)
+	return g
+}
+
+// deliverThreeTimes gives each delivery one second.
+func deliverThreeTimes(t *testing.T, h http.Handler) {
+	for range 3 {
+		http.TimeoutHandler(h, time.Second, "").ServeHTTP(httptest.NewRecorder(), request(t, "POST", "/", ""))
+		time.Sleep(time.Minute)
+		synctest.Wait()
+	}
+}
 
 func TestWebhookThatFinishesAfterATimeoutRunsOnce(t *testing.T) {
 	none := func(*gin.Context) {}
@@ -46,27 +64,45 @@ func TestWebhookThatFinishesAfterATimeoutRunsOnce(t *testing.T) {
 		for guards, inner := range innerGuards {
 			t.Run(name+"/"+guards, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					verify := func(*http.Request, []byte) error { return nil }
-					g, err := preset.Webhook(memlock.New(), preset.WebhookConfig{Source: "s", EventID: keyfuncs.Const("1"), Verify: verify},
-						middleware.WithObserver(new(guardtest.Events).Observe))
-					require.NoError(t, err)
 					runs := 0
 					router := gin.New()
-					router.POST("/", ginlock.Wrap(g), inner(), func(c *gin.Context) {
+					router.POST("/", ginlock.Wrap(webhookGuard(t)), inner(), func(c *gin.Context) {
 						runs++
 						tt.before(c)
 						time.Sleep(1500 * time.Millisecond)
 						tt.after(c)
 					})
-					for range 3 {
-						http.TimeoutHandler(router, time.Second, "").ServeHTTP(httptest.NewRecorder(), request(t, "POST", "/", ""))
-						time.Sleep(time.Minute)
-						synctest.Wait()
-					}
+					deliverThreeTimes(t, router)
 					require.Equal(t, tt.runs, runs)
 				})
 			})
 		}
+	}
+}
+
+// Outside the router, gin's default status looks like a status that the handler has set.
+func TestLateEmpty200OfAWrappedRouterLosesNoWebhook(t *testing.T) {
+	for name, tt := range map[string]struct {
+		respond gin.HandlerFunc
+		runs    int
+	}{
+		"no status":   {func(*gin.Context) {}, 3},
+		"only length": {func(c *gin.Context) { c.Header("Content-Length", "0") }, 3},
+		"204":         {func(c *gin.Context) { c.Status(204) }, 1},
+		"text":        {func(c *gin.Context) { c.String(200, "ok") }, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				runs := 0
+				router := gin.New()
+				router.POST("/", func(c *gin.Context) {
+					runs++
+					<-c.Request.Context().Done()
+				}, tt.respond)
+				deliverThreeTimes(t, httplock.Wrap(webhookGuard(t))(router))
+				require.Equal(t, tt.runs, runs)
+			})
+		})
 	}
 }
 

@@ -13,15 +13,19 @@ import (
 // req.cause before the handler returned. The result applies to the client, the followers and the
 // record. w is the handler's writer.
 func (req *request) isWhole(w http.ResponseWriter, sent respwriter.Progress) bool {
+	late, isWebhook := lateSuccess(req.next, sent), req.guard.preset.PerKey
+	// Only an adapter can tell a handler's empty 200 from the default of an inner router.
+	_, isAdapter := req.next.(optional.LateResponder[*respwriter.LateSuccess])
+	if isWebhook && !isAdapter && late.Status() == http.StatusOK && sent.Size() == 0 {
+		return false
+	}
 	if sent.Written() && !partial(w, req.r, sent) {
 		return true
 	}
 	// After a Stop or an interrupt, a handler often returns a part of its work.
-	late := lateSuccess(req.next, sent)
 	if !late.InOnePiece() || errors.Is(req.cause, lock.ErrInterrupted) || unanswered(req.next) {
 		return false
 	}
-	isWebhook := req.guard.preset.PerKey
 	return isWebhook || late.Status() == http.StatusNoContent || late.IsJSONDocument(w.Header())
 }
 

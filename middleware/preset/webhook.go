@@ -49,7 +49,8 @@ type WebhookConfig struct {
 // After any other status, a panic or a crash, the next delivery runs the handler. The handler can
 // therefore repeat a part of its work, unless c.Transactions is set. A gin handler must set its
 // status even for an empty 200. Otherwise the guard warns and records nothing, because outer
-// middleware could still write an error.
+// middleware could still write an error. Without ginlock, an empty 200 does not count after the
+// handler's context has ended, because it can be a router's default. Respond with 204 or a body.
 //
 // The key is keyfuncs.Join(keyfuncs.Const(c.Source), c.EventID). Deliveries with the same key are
 // equal, even if their URLs, headers or bodies differ. Webhook also sets these options, followed
