@@ -1,6 +1,7 @@
 package ginlock_test
 
 import (
+	"context"
 	"errors"
 	"net/http"
 	"net/http/httptest"
@@ -16,7 +17,9 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/quota"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
@@ -132,5 +135,40 @@ func TestCachedBodyIsCompared(t *testing.T) {
 		require.Equal(t, []string{"nuts 1", "bread 2", "nuts 1"}, []string{buy("nuts"), buy("bread"), buy("nuts")})
 		require.Equal(t, []string{"nuts 3", "nuts 3"}, []string{buy("nuts", "k"), buy("nuts", "k")})
 		require.Contains(t, buy("bread", "k"), middleware.Reused)
+	}
+}
+
+// gin's Context leads to the newest request, so these contexts lead back to their own descendants.
+func TestContextThatDescendsFromGinsContext(t *testing.T) {
+	type tenantKey struct{}
+	addTenant := func(c *gin.Context) { c.Request = c.Request.WithContext(context.WithValue(c, tenantKey{}, "t")) }
+	guard := func() gin.HandlerFunc {
+		limits := func(*http.Request) []quota.Limit { return []quota.Limit{quota.Tokens(1e6, time.Hour)} }
+		return joining(middleware.WithReplay(replay.New(nil, time.Minute)), middleware.WithQuota(quota.New(nil, user, limits)))
+	}
+	for name, chain := range map[string][]gin.HandlerFunc{
+		"before a guard":     {addTenant, guard()},
+		"before two guards":  {addTenant, guard(), guard()},
+		"between two guards": {guard(), addTenant, guard()},
+	} {
+		t.Run(name, func(t *testing.T) {
+			router := gin.New()
+			router.Use(chain...).POST("/", func(c *gin.Context) {
+				for _, ctx := range []context.Context{c, c.Request.Context()} {
+					replay.MarkUnknown(ctx)
+					_, held := lock.From(ctx)
+					require.True(t, held)
+				}
+				reservation, reserved := quota.From(c)
+				require.True(t, reserved)
+				require.NoError(t, reservation.Settle(c, 1))
+				c.Status(http.StatusBadGateway)
+			})
+			for _, status := range []int{http.StatusBadGateway, http.StatusConflict} {
+				w := httptest.NewRecorder()
+				router.ServeHTTP(w, request(t, http.MethodPost, "/", "", sitetest.Set("Idempotency-Key", "k")))
+				require.Equal(t, status, w.Code)
+			}
+		})
 	}
 }

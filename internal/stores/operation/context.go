@@ -2,6 +2,7 @@ package operation
 
 import (
 	"context"
+	"slices"
 	"sync/atomic"
 
 	"github.com/reqlock/reqlock/internal/guard"
@@ -41,7 +42,9 @@ func From(ctx context.Context) *Context {
 // MarkUnknown marks the operations of all guards in ctx, because a crash would also affect all of
 // them. It reports whether one of them has a claim.
 func MarkUnknown(ctx context.Context) (claimed bool) {
-	for c := From(ctx); c != nil; c = From(c.Context) {
+	var marked []*Context // If a parent descends from gin's Context, From returns an inner operation again.
+	for c := From(ctx); c != nil && !slices.Contains(marked, c); c = From(c.Context) {
+		marked = append(marked, c)
 		c.unknown.Store(true)
 		claimed = claimed || c.Claimed
 	}
