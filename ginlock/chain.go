@@ -45,7 +45,8 @@ var (
 
 	noRoute = warning{"no_route", "a request that matches no route was served without the guard of router.Use: " +
 		"call router.NoRoute(guard, handler) or NoMethod, or put the guard on a group if that handler needs none"}
-	guardLast = warning{"guard_last", "no handler follows the guard, so it protects nothing: put the guard before the handler"}
+	guardLast = warning{"guard_last", "no handler follows the guard, so it protects nothing: put the guard before the handler; " +
+		"oapi-codegen's GinServerOptions.Middlewares end before the operation starts, so pass your authentication and then the guard to router.Use"}
 )
 
 func (warning) ServeHTTP(http.ResponseWriter, *http.Request) {}

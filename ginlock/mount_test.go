@@ -21,6 +21,7 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
@@ -78,6 +79,20 @@ func TestEachMountGuardsOrWarns(t *testing.T) {
 			assert.Equal(t, tt.problems, seen.Problems())
 		})
 	}
+}
+
+// The code of oapi-codegen calls its middleware and the operation inside one gin handler.
+func TestGuardInGeneratedCodeWarnsWithTheRemedy(t *testing.T) {
+	var seen guardtest.Events
+	guard := ginlock.New(memlock.New(), user, middleware.WithObserver(seen.Observe))
+	router, w := gin.New(), httptest.NewRecorder()
+	router.POST("/", func(c *gin.Context) {
+		guard(c)
+		c.Status(http.StatusCreated)
+	})
+	router.ServeHTTP(w, request(t, http.MethodPost, "/", ""))
+	assert.Equal(t, http.StatusCreated, w.Code)
+	assert.Regexp(t, "oapi-codegen.*router.Use", guardtest.Await[lock.Degraded](t, &seen).Err)
 }
 
 func TestStopOnNoRoute(t *testing.T) {

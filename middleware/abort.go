@@ -120,7 +120,8 @@ var connectionHidden = degrade.Problem{
 	Feature: degrade.Guard, Cause: "connection_hidden",
 	Message: "outer middleware hides the client's connection, so a partial " +
 		"response can look complete and a stalled client can keep its key: add an Unwrap method to that " +
-		"middleware's ResponseWriter, or move the middleware inside the guard",
+		"middleware's ResponseWriter, or move the middleware inside the guard; timeout middleware must never be inside, " +
+		"because the key is then released while the handler still runs: replace it with WithMaxHold",
 }
 
 // warnUnreachable reports connectionHidden, unless r has no connection, as in a unit test.

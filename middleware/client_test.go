@@ -114,6 +114,7 @@ func TestUnreachableConnectionWarnsOnce(t *testing.T) {
 	warnings := guardtest.Of[lock.Degraded](&seen)
 	require.Len(t, warnings, 1)
 	assert.ErrorContains(t, warnings[0].Err, "Unwrap")
+	assert.ErrorContains(t, warnings[0].Err, "timeout middleware must never be inside")
 }
 
 // stalledUpload has no declared length, so join and replay leave the body to the handler.
