@@ -3,6 +3,7 @@ package redsynclock
 import (
 	"context"
 	"errors"
+	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -88,6 +89,9 @@ func (d *direct) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
 	})
 	if abandoned, ok := err.(noReplyError); ok {
 		return noReplyError{noReplyCause(ctx, *d.lateReply.Load()), abandoned.inFlight}
+	}
+	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded) { // go-redis's deadlines do not grow with the lag
+		return lag.Measure(ctx, *d.lateReply.Load()).Blame(err)
 	}
 	return err
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 )
 
@@ -83,4 +84,15 @@ func TestOverloadedPodCutsNoAnswer(t *testing.T) {
 			p.assertNoOutage(t)
 		})
 	}
+}
+
+func TestBusyPodWithAWrappedClientUsesNoFallback(t *testing.T) {
+	const requests, locker = 100, "redsynclock-wrapped"
+	p := startProcess(t, locker, startServers(t, locker, directly), []string{"GOMAXPROCS=1"}, "-store", redistest.Start(t).Addr())
+	assert.Equal(t, served, p.post("/busy?delay=400ms&for=15s"))
+	p.send("quick", requests, 10*time.Second, "plain")
+	results := p.wait()
+	t.Log(results)
+	assert.Equal(t, requests, results[served]+results[unavailable])
+	p.assertNoOutage(t)
 }

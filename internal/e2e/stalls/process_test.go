@@ -41,7 +41,7 @@ func startServers(t *testing.T, locker string, via func(addr string) string) (ad
 		require.NoError(t, err)
 		require.NoError(t, lease.Release(t.Context()))
 		return []string{via(addr)}
-	case "redislock", "redsynclock":
+	case "redislock", "redsynclock", "redsynclock-wrapped":
 		return []string{via(redistest.Start(t).Addr())}
 	}
 	for _, server := range redistest.StartMasters(t, 3) {

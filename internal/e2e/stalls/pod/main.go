@@ -93,6 +93,8 @@ func openLocker(kind string, addrs []string) (lock.Locker, error) {
 		return redsynclock.New(newCluster(addrs))
 	case "redsynclock":
 		return redsynclock.New(clients[0])
+	case "redsynclock-wrapped":
+		return redsynclock.New(struct{ redis.UniversalClient }{clients[0]})
 	case "redsynclock-quorum":
 		return redsynclock.NewQuorum(clients)
 	case "zklock":
@@ -126,7 +128,7 @@ func newGuards(locks lock.Locker) (map[string]*middleware.Guard, error) {
 			return nil, err
 		}
 		streams = store
-		if *kind == "zklock" {
+		if *kind == "zklock" || *kind == "redsynclock-wrapped" {
 			records = store
 		}
 	}

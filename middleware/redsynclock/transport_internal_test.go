@@ -1,0 +1,53 @@
+package redsynclock
+
+import (
+	"context"
+	"os"
+	"runtime"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/lag"
+)
+
+// A failingClient fails each command immediately.
+type failingClient struct {
+	redis.UniversalClient
+	err error
+}
+
+func (c failingClient) Process(context.Context, redis.Cmder) error { return c.err }
+
+// laggingContext returns a context whose wait has lagged, and is not done.
+func laggingContext(t *testing.T) context.Context {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	ctx, cancel := lag.WithTimeout(t.Context(), time.Millisecond)
+	defer cancel()
+	for range 4 {
+		go func() {
+			for ctx.Err() == nil {
+			}
+		}()
+	}
+	<-ctx.Done()
+	return context.WithoutCancel(ctx)
+}
+
+func TestOwnTimeoutOfAWrappedClientCanBeOverload(t *testing.T) {
+	ctx := laggingContext(t)
+	for cause, want := range map[error]error{
+		context.DeadlineExceeded: lag.ErrOverloaded,
+		os.ErrDeadlineExceeded:   lag.ErrOverloaded,
+		syscall.ECONNREFUSED:     syscall.ECONNREFUSED,
+	} {
+		d, ping := newDirect(failingClient{err: cause}, time.Second), []redis.Cmder{redis.NewCmd(ctx, "ping")}
+		d.lateReply.Store(base.Ptr(time.Now()))
+		assert.ErrorIs(t, d.send(ctx, "key", ping), want, "on a busy pod")
+		assert.ErrorIs(t, d.send(t.Context(), "key", ping), cause, "on an idle pod")
+	}
+}
