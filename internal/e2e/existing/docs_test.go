@@ -63,7 +63,7 @@ func addTransfers(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, tra
 }
 
 func addUnkeyed(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, withdraw gin.HandlerFunc) error {
-	recorder, err := replay.For(locks, 24*time.Hour, replay.WithUnkeyed(10*time.Second))
+	recorder, err := replay.For(locks, 24*time.Hour, replay.WithUnkeyed(10*time.Second), replay.WithPrivate())
 	if err != nil {
 		return err
 	}

@@ -161,6 +161,7 @@ func TestOppositeTransfersAreAllServed(t *testing.T) {
 func TestDoubleClickWithoutAKeyDebitsOnce(t *testing.T) {
 	var debits atomic.Int32
 	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
+		router.Use(func(c *gin.Context) { c.Header("Cache-Control", "no-store") })
 		return addUnkeyed(router, locks, user, user, func(c *gin.Context) { c.String(http.StatusOK, "debit %d", debits.Add(1)) })
 	})
 	var clicks sync.WaitGroup
