@@ -7,7 +7,7 @@
 // POST /none/{chat} has no guard. The query sets the answer: tokens=300&pause=20ms.
 //
 // Under /sdk, the same routes get the answer from another pod, through OpenAI's SDK. The guard is
-// then preset.Chat with a budget.
+// then preset.Chat with a budget. history=100000 adds that number of bytes to the prompt.
 package main
 
 import (
@@ -18,7 +18,9 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/http"
+	"runtime"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -78,6 +80,13 @@ func main() {
 		}
 		fmt.Fprint(w, usage.Utime.Nano()+usage.Stime.Nano())
 	})
+	mux.HandleFunc("GET /memory", func(w http.ResponseWriter, _ *http.Request) {
+		runtime.GC()
+		runtime.GC() // The second collection empties each sync.Pool.
+		var stats runtime.MemStats
+		runtime.ReadMemStats(&stats)
+		fmt.Fprint(w, stats.HeapAlloc, stats.Mallocs)
+	})
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	fmt.Printf("listening on %s\n", listener.Addr())
 	log.Fatal(http.Serve(smallSendBuffers{listener}, mux))
@@ -127,10 +136,12 @@ func answer(w http.ResponseWriter, r *http.Request) {
 func relay(model string, transport http.RoundTripper) http.HandlerFunc {
 	client := openai.NewClient(
 		option.WithBaseURL("http://"+model+"/v1"), option.WithAPIKey("none"), option.WithHTTPClient(&http.Client{Transport: transport}))
-	params := openai.ChatCompletionNewParams{Model: "gpt-4o", Messages: []openai.ChatCompletionMessageParamUnion{openai.UserMessage("Hi")}}
 	return func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		query := r.URL.Query()
+		history, _ := strconv.Atoi(query.Get("history"))
+		prompt := openai.UserMessage(strings.Repeat("word ", history/5) + "Hi")
+		params := openai.ChatCompletionNewParams{Model: "gpt-4o", Messages: []openai.ChatCompletionMessageParamUnion{prompt}}
 		stream := client.Chat.Completions.NewStreaming(r.Context(), params,
 			option.WithQuery("tokens", query.Get("tokens")), option.WithQuery("pause", query.Get("pause")))
 		defer stream.Close()

@@ -37,11 +37,17 @@ type pod struct {
 	b     *testing.B
 	addr  string
 	redis *redistest.Server
+
+	history int // bytes that the pod adds to each prompt
 }
 
 func startPod(b *testing.B, flags ...string) *pod {
 	binary, err := os.Executable()
 	require.NoError(b, err)
+	return startBinary(b, binary, flags...)
+}
+
+func startBinary(b *testing.B, binary string, flags ...string) *pod {
 	p := &pod{b: b, redis: redistest.Start(b)}
 	cmd := exec.Command(binary, append(flags, p.redis.Addr())...)
 	cmd.Env = append(os.Environ(), podEnv+"=1")
@@ -52,7 +58,7 @@ func startPod(b *testing.B, flags ...string) *pod {
 }
 
 func (p *pod) request(path string, tokens int, pause time.Duration) *http.Request {
-	url := fmt.Sprintf("http://%s/%s?tokens=%d&pause=%dns", p.addr, path, tokens, pause)
+	url := fmt.Sprintf("http://%s/%s?tokens=%d&pause=%dns&history=%d", p.addr, path, tokens, pause, p.history)
 	r, _ := http.NewRequestWithContext(p.b.Context(), http.MethodPost, url, strings.NewReader(prompt))
 	r.Header = http.Header{"Idempotency-Key": {"first"}, "Content-Type": {"application/json"}, "Accept-Encoding": {"identity"}}
 	return r
@@ -81,13 +87,34 @@ func (p *pod) chat(path string, tokens int, pause time.Duration) error {
 	return lines.Err()
 }
 
-func (p *pod) cpuTime() (d time.Duration) {
-	resp, err := http.Get("http://" + p.addr + "/cpu")
+// scan reads the figures of one of the pod's routes.
+func (p *pod) scan(path string, figures ...any) {
+	resp, err := http.Get("http://" + p.addr + path)
 	require.NoError(p.b, err)
 	defer resp.Body.Close()
-	_, err = fmt.Fscan(resp.Body, &d)
+	_, err = fmt.Fscan(resp.Body, figures...)
 	require.NoError(p.b, err)
+}
+
+func (p *pod) cpuTime() (d time.Duration) {
+	p.scan("/cpu", &d)
 	return d
+}
+
+// memory collects the pod's garbage.
+func (p *pod) memory() (liveBytes, allocations float64) {
+	p.scan("/memory", &liveBytes, &allocations)
+	return liveBytes, allocations
+}
+
+func (p *pod) redisCPUTime() (total time.Duration) {
+	info := p.redis.Client().InfoMap(p.b.Context(), "cpu")
+	for _, name := range []string{"used_cpu_sys", "used_cpu_user"} {
+		d, err := time.ParseDuration(info.Item("CPU", name) + "s")
+		require.NoError(p.b, err)
+		total += d
+	}
+	return total
 }
 
 func (p *pod) peakMiB() (peak float64) {

@@ -67,18 +67,23 @@ func BenchmarkOverload(b *testing.B) {
 	}
 }
 
-// stream returns the pod's CPU time for concurrent answers. They start within a second, and last at least six.
+// stream returns the pod's CPU time for concurrent answers.
 func (p *pod) stream(pathPrefix string, streams, tokens int) time.Duration {
 	before := p.cpuTime()
-	var clients errgroup.Group
+	require.NoError(p.b, p.startStreams(pathPrefix, streams, tokens).Wait())
+	return p.cpuTime() - before
+}
+
+// startStreams starts answers within a second. Each lasts at least six seconds.
+func (p *pod) startStreams(pathPrefix string, streams, tokens int) *errgroup.Group {
+	clients := new(errgroup.Group)
 	for i := range streams {
 		clients.Go(func() error {
 			time.Sleep(time.Second * time.Duration(i) / time.Duration(streams))
 			return p.chat(fmt.Sprint(pathPrefix, i), tokens, 6*time.Second/time.Duration(tokens))
 		})
 	}
-	require.NoError(p.b, clients.Wait())
-	return p.cpuTime() - before
+	return clients
 }
 
 // BenchmarkLongAnswer compares the CPU time of 10,000 and 100,000 tokens, each with one retry.
