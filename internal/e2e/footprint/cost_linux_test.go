@@ -49,13 +49,15 @@ func startBase(b *testing.B, model string) (p *pod, route string) {
 	return startPod(b, "-model", model), "sdk/none/"
 }
 
-// liveKiB returns the live heap of one stream in the middle of its answer. It has streams of its own,
-// because its collections cost CPU time.
+// liveKiB returns the live heap of one stream after half of its tokens. The model pauses there,
+// because garbage that is created during a collection would count as live.
 func (p *pod) liveKiB(route string) float64 {
 	require.NoError(p.b, p.chat(route+rand.Text(), costTokens, 0)) // fills the caches of the SDK
 	idle, _ := p.memory()
-	clients := p.startStreams(route+rand.Text(), costStreams, costTokens)
-	time.Sleep(3500 * time.Millisecond)
+	p.hold = 3 * time.Second
+	defer func() { p.hold = 0 }()
+	clients := p.startStreams(route+rand.Text(), costStreams, costTokens/2)
+	time.Sleep(8 * time.Second)
 	live, _ := p.memory()
 	require.NoError(p.b, clients.Wait())
 	return (live - idle) / 1024 / costStreams

@@ -5,6 +5,7 @@
 //
 // POST /all/{chat} has join, replay, resume and a token quota with their default options.
 // POST /none/{chat} has no guard. The query sets the answer: tokens=300&pause=20ms.
+// hold=3s delays its end.
 //
 // Under /sdk, the same routes get the answer from another pod, through OpenAI's SDK. The guard is
 // then preset.Chat with a budget. history=100000 adds that number of bytes to the prompt.
@@ -127,6 +128,8 @@ func answer(w http.ResponseWriter, r *http.Request) {
 		w.(http.Flusher).Flush()
 		time.Sleep(time.Until(start.Add(time.Duration(i+1) * pause)))
 	}
+	hold, _ := time.ParseDuration(r.URL.Query().Get("hold"))
+	time.Sleep(hold)
 	fmt.Fprintf(w, `%s{"index":0,"delta":{},"finish_reason":"stop"}]}`+"\n\n", head)
 	fmt.Fprintf(w, `%s],"usage":{"prompt_tokens":1,"completion_tokens":%d,"total_tokens":%d}}`+"\n\n", head, tokens, tokens+1)
 	fmt.Fprint(w, "data: [DONE]\n\n")
@@ -143,7 +146,7 @@ func relay(model string, transport http.RoundTripper) http.HandlerFunc {
 		prompt := openai.UserMessage(strings.Repeat("word ", history/5) + "Hi")
 		params := openai.ChatCompletionNewParams{Model: "gpt-4o", Messages: []openai.ChatCompletionMessageParamUnion{prompt}}
 		stream := client.Chat.Completions.NewStreaming(r.Context(), params,
-			option.WithQuery("tokens", query.Get("tokens")), option.WithQuery("pause", query.Get("pause")))
+			option.WithQuery("tokens", query.Get("tokens")), option.WithQuery("pause", query.Get("pause")), option.WithQuery("hold", query.Get("hold")))
 		defer stream.Close()
 		if err := stream.Err(); err != nil {
 			http.Error(w, err.Error(), http.StatusBadGateway)

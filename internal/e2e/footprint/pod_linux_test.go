@@ -38,7 +38,8 @@ type pod struct {
 	addr  string
 	redis *redistest.Server
 
-	history int // bytes that the pod adds to each prompt
+	history int           // bytes that the pod adds to each prompt
+	hold    time.Duration // pause before the end of each answer
 }
 
 func startPod(b *testing.B, flags ...string) *pod {
@@ -58,7 +59,7 @@ func startBinary(b *testing.B, binary string, flags ...string) *pod {
 }
 
 func (p *pod) request(path string, tokens int, pause time.Duration) *http.Request {
-	url := fmt.Sprintf("http://%s/%s?tokens=%d&pause=%dns&history=%d", p.addr, path, tokens, pause, p.history)
+	url := fmt.Sprintf("http://%s/%s?tokens=%d&pause=%dns&history=%d&hold=%dns", p.addr, path, tokens, pause, p.history, p.hold)
 	r, _ := http.NewRequestWithContext(p.b.Context(), http.MethodPost, url, strings.NewReader(prompt))
 	r.Header = http.Header{"Idempotency-Key": {"first"}, "Content-Type": {"application/json"}, "Accept-Encoding": {"identity"}}
 	return r
