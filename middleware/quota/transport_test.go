@@ -104,6 +104,8 @@ func TestTransportChangesOnlyWhatItMust(t *testing.T) {
 	large := modelRequest("std", `"stream":true,"stream_options":null,"user":"`+strings.Repeat("a", 2<<20)+`",`)
 	upload, formType := form(2<<20, "std")
 	unrepeatable := func(r *http.Request) { r.GetBody, r.ContentLength = nil, 0 }
+	history := modelRequest("std", `"user":"`+strings.Repeat("a", 100<<10)+`",`)
+	replaceBody := func(r *http.Request) { r.Body = io.NopCloser(strings.NewReader(history)) }
 	largeAsked := strings.Replace(large, "null", `{"include_usage":true}`, 1)
 	for _, tt := range []struct {
 		name, sent, received string
@@ -115,6 +117,7 @@ func TestTransportChangesOnlyWhatItMust(t *testing.T) {
 		{"redirected", streamRequest, asked, []change{path("/old/completions")}, nil, 87},
 		{"large", large, largeAsked, nil, nil, 87},
 		{"large, without a length", large, largeAsked, []change{unrepeatable}, nil, 87},
+		{"only Body is replaced", strings.Replace(history, "std", "new", 1), history, []change{replaceBody}, nil, 87},
 		{"WithoutIncludeUsage", streamRequest, streamRequest, nil, []quota.Option{quota.WithoutIncludeUsage()}, 87},
 		{"signed", streamRequest, streamRequest, []change{set("Authorization", "AWS4-HMAC-SHA256 Credential=a, Signature=b")}, nil, 87},
 		{"compressed", gzipped(streamRequest), gzipped(streamRequest), []change{set("Content-Encoding", "gzip")}, nil, 87},
