@@ -72,3 +72,51 @@ func FuzzParse(f *testing.F) {
 		}
 	})
 }
+
+// The Buffers mostly get the same events. Some get them in one write, and some get another event.
+func TestSharingBuffersKeepTheirOwnBytes(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	for range 50 {
+		shared := new(blocks.Shared)
+		buffers := [3]blocks.Buffer{{Shared: shared}, {Shared: shared}, {Shared: shared}}
+		var want [3]strings.Builder
+		for range 60 {
+			event := strings.Repeat(fmt.Sprint(random.IntN(3)), 200)
+			for _, i := range random.Perm(len(buffers)) {
+				writes := []string{event, event}
+				switch random.IntN(40) {
+				case 0:
+					writes[0] = strings.Repeat("x", len(event))
+				case 1, 2, 3:
+					writes = []string{event + event}
+				}
+				for _, p := range writes {
+					blocks.Write(&buffers[i], p)
+					want[i].WriteString(p)
+				}
+			}
+		}
+		for i, b := range buffers {
+			var got []byte
+			for _, block := range b.Blocks() {
+				got = append(got, block.Data...)
+			}
+			require.True(t, want[i].String() == string(got), "bytes of buffer %d", i)
+			require.GreaterOrEqual(t, b.Memory(), b.Size())
+			b.CloseBlock()
+			b.Drop(len(b.Blocks()))
+			require.Zero(t, b.Memory())
+		}
+	}
+}
+
+func TestBuffersWithTheSameBytesUseOneArray(t *testing.T) {
+	shared := new(blocks.Shared)
+	first, second := blocks.Buffer{Shared: shared}, blocks.Buffer{Shared: shared}
+	for range 10 {
+		blocks.Write(&first, "one")
+		blocks.Write(&first, "two")
+		blocks.Write(&second, "onetwo")
+		require.Same(t, &first.Blocks()[0].Data[0], &second.Blocks()[0].Data[0])
+	}
+}
