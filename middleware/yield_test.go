@@ -76,21 +76,23 @@ func eachRelay(t *testing.T, test func(t *testing.T, relay func(key int, stream 
 
 func TestManyHandlersWithABacklogYieldTheProcessor(t *testing.T) {
 	eachRelay(t, func(t *testing.T, relay func(int, backlog)) {
-		const handlers = 50
-		var started, events atomic.Int64
+		const handlers, rounds = 50, 8
+		var latest, switches, events atomic.Int64
 		var running sync.WaitGroup
 		for key := range handlers {
-			start := sync.OnceFunc(func() { started.Add(1) })
 			running.Go(func() {
 				relay(key, func() bool {
-					start()
+					if latest.Swap(int64(key)) != int64(key) {
+						switches.Add(1)
+					}
 					events.Add(1)
-					return started.Load() < handlers
+					return switches.Load() < handlers*rounds
 				})
 			})
 		}
 		running.Wait()
-		require.Less(t, int(events.Load()), handlers*150, "events until the last handler has run")
+		// The handlers start to yield after 2,000 events. Each later round has about 500.
+		require.Less(t, int(events.Load()), 12_000)
 	})
 }
 

@@ -31,7 +31,7 @@ var epoch = time.Now()
 //
 // A handler that relays a stream and has fallen behind never blocks, so the scheduler lets it run
 // for 10 ms. With a thousand such handlers, any other goroutine waits for seconds. A Burst shortens
-// that time slice as the number of goroutines grows. It does so only while a goroutine is starved,
+// that time slice as the number of goroutines grows. It starts only when a goroutine is starved,
 // because each yield gives a whole time slice to any computation. The zero value is ready to use.
 type Burst struct{ start, latest time.Duration }
 
@@ -41,8 +41,10 @@ func (b *Burst) Yield() {
 	switch slice := now - b.start; {
 	case b.latest == 0, now-b.latest > maxBurstGap:
 		b.start = now
-	case slice > minSlice && slice*time.Duration(runtime.NumGoroutine()) > maxRound && scheduler.starved(now):
+	case slice > minSlice && slice*time.Duration(runtime.NumGoroutine()) > maxRound && scheduler.congested(now, slice):
+		scheduler.yielding.Add(1)
 		runtime.Gosched()
+		scheduler.yielding.Add(-1)
 		now = time.Since(epoch)
 		b.start = now
 	}
@@ -51,12 +53,19 @@ func (b *Burst) Yield() {
 
 // A probe measures the wait for a processor with a goroutine of its own, so that no handler waits.
 type probe struct {
-	waiting atomic.Bool
-	start   atomic.Int64 // start of the latest measurement, since epoch
+	waiting  atomic.Bool
+	start    atomic.Int64 // start of the latest measurement, since epoch
+	yielding atomic.Int64 // number of handlers that have yielded and wait for a processor
 }
 
 // scheduler is shared by all guards, because their handlers compete for the same processors.
 var scheduler probe
+
+// congested reports whether a handler must yield after slice. Once many handlers have yielded, they
+// share a quarter of maxRound. Otherwise each round would last for starvedDelay again.
+func (p *probe) congested(now, slice time.Duration) bool {
+	return slice*time.Duration(p.yielding.Load()) > maxRound/4 || p.starved(now)
+}
 
 // starved reports whether the probe's goroutine is still waiting after starvedDelay. It starts at
 // most one measurement in each time slice.
