@@ -60,7 +60,7 @@ func (c *claim) mayRecord(copied *transcript.Copy) bool {
 	if !c.entry.Keyed && (unstorable || tooLong || c.tooPrivate(copied)) {
 		return false
 	}
-	if c.r.Context().Err() == nil || copied.Length >= 0 {
+	if c.r.Context().Err() == nil || copied.Length >= 0 || transcript.Bodiless(c.r.Method, status) {
 		return true
 	}
 	// The guard treats no other response of a cancelled handler as whole.
