@@ -13,6 +13,7 @@ import (
 type bench struct {
 	server *server
 	scale  scale
+	pool   int // value for setup.pool
 }
 
 // A scale sets the duration and the size of each scenario, per peer.
@@ -49,7 +50,7 @@ var (
 
 // task returns a task with a unique key prefix.
 func (b *bench) task(p peer, load string) task {
-	return task{Peer: p.name, Redis: b.server.addr, TTL: ttl, NoLoop: b.server.noLoop(), Load: load, Timeout: b.scale.timeout, Name: "bench:" + rand.Text()}
+	return task{Peer: p.name, Redis: b.server.addr, TTL: ttl, Pool: b.pool, NoLoop: b.server.noLoop(), Load: load, Timeout: b.scale.timeout, Name: "bench:" + rand.Text()}
 }
 
 var errTooLong = errors.New("the scenario timed out")

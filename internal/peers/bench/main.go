@@ -20,6 +20,7 @@ type config struct {
 	scenarios []scenario
 	peers     []peer
 	runs      int
+	pool      int
 	quick     bool
 	pairs     bool
 	redis     string
@@ -40,6 +41,7 @@ func main() {
 		return err
 	})
 	flag.IntVar(&c.runs, "runs", 5, "number of runs of each scenario; figures are medians")
+	flag.IntVar(&c.pool, "pool", 64, "size of each go-redis pool, except in scenario f; 0 selects the default of go-redis")
 	flag.BoolVar(&c.quick, "quick", false, "run each scenario once and briefly, to test the benchmark")
 	flag.BoolVar(&c.pairs, "pairs", false, "run the paired comparison on distinct keys instead of the scenarios")
 	flag.StringVar(&c.redis, "redis", "", "`host:port` of an otherwise idle redis-server (default: start a new server)")
@@ -75,7 +77,10 @@ func run(ctx context.Context, c config, out, progress io.Writer) error {
 	if c.runs < 1 {
 		return errors.New("-runs must be at least 1")
 	}
-	b := bench{scale: fullScale}
+	if c.pool < 0 {
+		return errors.New("-pool must not be negative")
+	}
+	b := bench{scale: fullScale, pool: c.pool}
 	if c.quick {
 		b.scale, c.runs = quickScale, 1
 	}

@@ -41,7 +41,7 @@ func (b *bench) pairedTable(ctx context.Context, peers []peer, rounds int) ([][]
 	lockers := make([]locker, len(peers))
 	for i, p := range peers {
 		var err error
-		if lockers[i], err = p.open(setup{redis: b.server.addr, ttl: ttl, noLoop: b.server.noLoop()}); err != nil {
+		if lockers[i], err = p.open(setup{redis: b.server.addr, ttl: ttl, pool: b.pool, noLoop: b.server.noLoop()}); err != nil {
 			return nil, fmt.Errorf("%s: %w", p.name, err)
 		}
 	}
