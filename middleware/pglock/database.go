@@ -58,11 +58,11 @@ func (s statement) run(ctx context.Context, conn *pgx.Conn, read func(pgx.Rows) 
 
 // A database is a private connection pool with a circuit breaker.
 type database struct {
-	name      string
-	pool      *pgxpool.Pool
-	timeout   time.Duration
-	health    *lockcore.Health
-	stopProbe context.CancelFunc
+	name    string
+	pool    *pgxpool.Pool
+	timeout time.Duration
+	health  *lockcore.Health
+	closing <-chan struct{} // closed when the owner cancels its statements
 
 	mu                     sync.Mutex
 	lastReply, lastFailure time.Time // ends of the latest successful and failed statements
@@ -71,7 +71,8 @@ type database struct {
 }
 
 // newDatabase returns a database that connects in the same way as the application's pool.
-func newDatabase(application *pgxpool.Pool, size int32, options config) (*database, error) {
+// The caller must cancel lifetime before it calls close.
+func newDatabase(lifetime context.Context, application *pgxpool.Pool, size int32, options config) (*database, error) {
 	c := application.Config()
 	c.MaxConns, c.MinConns, c.MinIdleConns = size, 0, 0
 	c.ConnConfig.ConnectTimeout = cmp.Or(c.ConnConfig.ConnectTimeout, connectTimeout)
@@ -91,10 +92,9 @@ func newDatabase(application *pgxpool.Pool, size int32, options config) (*databa
 		return nil, fmt.Errorf("pglock: %w", err)
 	}
 	db := &database{name: fmt.Sprintf("PostgreSQL at %s:%d", c.ConnConfig.Host, c.ConnConfig.Port), pool: pool, timeout: options.timeout}
+	db.closing = lifetime.Done()
 	// The probe has its own time limits, so that it survives a slow login.
-	var probing context.Context
-	probing, db.stopProbe = context.WithCancel(context.Background())
-	db.health = lockcore.NewHealth(db.name, options.observer, db.timeout, func(context.Context) error { return db.probe(probing) })
+	db.health = lockcore.NewHealth(db.name, options.observer, db.timeout, func(context.Context) error { return db.probe(lifetime) })
 	return db, nil
 }
 
@@ -110,7 +110,6 @@ func (db *database) probe(ctx context.Context) error {
 }
 
 func (db *database) close() {
-	db.stopProbe()
 	db.health.Close()
 	db.pool.Close()
 }
@@ -274,6 +273,11 @@ func (db *database) closeHijacked(conn *pgx.Conn) {
 	ctx, cancel := context.WithTimeout(context.Background(), lockcore.CallTimeout)
 	defer cancel()
 	_ = conn.Close(ctx) // the socket is closed even after an error
+	if base.IsClosed(db.closing) {
+		// pgx sends a cancel request in the background. PgBouncer 1.18 can crash if the
+		// process exits during that request.
+		base.SleepOrWake(ctx, lockcore.CallTimeout, conn.PgConn().CleanupDone())
+	}
 }
 
 // SQLSTATE codes.

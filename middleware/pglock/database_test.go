@@ -284,3 +284,20 @@ func TestLeaseSurvivesSilentConnectionsWithALongTimeout(t *testing.T) {
 	awaitCount(t, pool, "reqlock_locks WHERE expires_at > acquired_at + interval '10s'", 1)
 	require.NoError(t, lease.Release(t.Context()))
 }
+
+func TestCloseWaitsForTheCancellationOfItsStatements(t *testing.T) {
+	t.Parallel()
+	url := pgtest.Database(t)
+	admin := migrated(t, url)
+	pool, proxy := proxied(t, url)
+	l := open(t, pool)
+	beginWith(t, admin, "LOCK TABLE reqlock_locks")
+	go l.Interrupt(t.Context(), "key")
+	const blocked = sessions + " AND wait_event_type = 'Lock'"
+	awaitCount(t, admin, blocked, 1)
+
+	proxy.Delay(20 * time.Millisecond)
+	before := proxy.Received()
+	require.NoError(t, l.Close())
+	require.Greater(t, proxy.Received(), before, "the cancel request has not arrived")
+}

@@ -70,17 +70,19 @@ func New(pool *pgxpool.Pool, opts ...Option) (*Locker, error) {
 	if err != nil {
 		return nil, err
 	}
-	db, err := newDatabase(pool, lockConns, c)
+	w := newWorkers()
+	db, err := newDatabase(w.lifetime, pool, lockConns, c)
 	if err != nil {
 		return nil, err
 	}
-	l := &Locker{db: db, workers: newWorkers()}
+	l := &Locker{db: db, workers: w}
 	stores.Provide(&l.storeProvider, stores.PostgreSQL, func() (stores.Set, error) {
 		store, err := NewStore(pool, opts...)
 		return stores.Set{Records: store, Closer: store}, err
 	})
 	l.backend, err = startBackend(l.workers, db, c)
 	if err != nil {
+		w.stop()
 		db.close()
 		return nil, err
 	}

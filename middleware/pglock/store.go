@@ -71,7 +71,8 @@ func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
-	db, err := newDatabase(pool, int32(c.storeConns), c)
+	w := newWorkers()
+	db, err := newDatabase(w.lifetime, pool, int32(c.storeConns), c)
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +81,7 @@ func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 		pendingWrites: new(pendingWrites),
 		queuedDrops:   new(sync.Map),
 		table:         recordTable{db: db, name: c.table("reqlock_records"), schema: schema},
-		workers:       newWorkers(),
+		workers:       w,
 	}
 	// Each step of a request waits while a later step has a backlog.
 	anyConn := newGate(c.storeConns)
