@@ -1,6 +1,7 @@
 package redislock_test
 
 import (
+	"context"
 	"testing"
 	"time"
 
@@ -106,5 +107,20 @@ func TestSubscriptionStaysIfScriptsCannotPublish(t *testing.T) {
 		link.Cut()
 		time.Sleep(time.Second)
 		require.Len(t, store.Servers[0].PubSubChannels(""), 1, "after a reconnect")
+	})
+}
+
+func TestInterruptIsImmediateIfScriptsCannotPublish(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store, quiet := bubble.NewStore(t, bubble.Single), redislock.WithObserver(new(guardtest.Events).Observe)
+		holder := openManaged(t, redistest.Serverless, store.NewLink().Options(), quiet)
+		peer := openManaged(t, redistest.Serverless, store.NewLink().Options(), quiet)
+		lease, err := holder.Acquire(t.Context(), "key", lock.Options{Work: "work"})
+		require.NoError(t, err)
+		held, err := peer.Interrupt(t.Context(), "key")
+		require.NoError(t, err)
+		require.True(t, held)
+		time.Sleep(100 * time.Millisecond)
+		require.ErrorIs(t, context.Cause(lease.Context()), lock.ErrInterrupted)
 	})
 }

@@ -280,7 +280,7 @@ func (l *Locker) sendForLease(ctx context.Context, id string, op node.Op, comman
 	err = listing.OnMajority(l.backend.routers(), func(r *route.Router) error {
 		c := &node.Call{Op: op, Key: keys.lock, Build: func(*node.Call) wire.Command { return command(&keys, h.Token) }}
 		err := r.Do(ctx, l.env.Timeouts.Call, c)
-		if parseStatus(c.Reply) == renew.Owned {
+		if relayInterrupt(ctx, l.env, c) || parseStatus(c.Reply) == renew.Owned {
 			held.Store(true)
 		}
 		return err

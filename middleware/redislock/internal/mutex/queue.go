@@ -171,7 +171,21 @@ func (b *queueBackend) interrupt(ctx context.Context, keys *keyNames) (bool, err
 	if err := b.Do(ctx, b.Env.Timeouts.Call, c); err != nil {
 		return false, wire.Unavailable(err)
 	}
-	return c.Reply == int64(1), nil
+	return relayInterrupt(ctx, b.Env, c) || c.Reply == int64(1), nil
+}
+
+// relayInterrupt reports whether interrupt.lua has found a holder but could not publish to it. In
+// that case it sends the message with a plain PUBLISH. If that fails too, the holder stops at its
+// next renewal.
+func relayInterrupt(ctx context.Context, env *node.Env, c *node.Call) bool {
+	token, _ := c.Reply.(string)
+	address, _, ok := inbox.ParseToken(token)
+	if ok {
+		ctx, cancel := lag.WithTimeout(ctx, env.Timeouts.Step)
+		defer cancel()
+		c.Server.StreamWriter.Publish(ctx, env.Inboxes.Prefix+address, token+" interrupt")
+	}
+	return ok
 }
 
 func (b *queueBackend) locate(ls *lease) *node.Server {
