@@ -61,3 +61,18 @@ func TestWriteFailsAfterADisconnectUnlessTheResponseIsRecorded(t *testing.T) {
 		})
 	}
 }
+
+func TestHeadResponseIsRecordedDespiteAWriteError(t *testing.T) {
+	ctx, disconnect := context.WithCancel(t.Context())
+	defer disconnect()
+	guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithReplay(replay.New(nil, time.Minute, unkeyed...)))
+	r, retry := httptest.NewRequest(http.MethodHead, "/", nil), httptest.NewRecorder()
+	guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusAccepted)
+		disconnect()
+		_, err := io.WriteString(w, "ignored")
+		assert.NoError(t, err)
+	})).ServeHTTP(disconnectedWriter{httptest.NewRecorder()}, r.WithContext(ctx))
+	guard(counting()).ServeHTTP(retry, r)
+	assert.Equal(t, http.StatusAccepted, retry.Code)
+}
