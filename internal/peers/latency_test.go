@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"slices"
 	"strconv"
 	"sync"
@@ -22,6 +23,7 @@ import (
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
@@ -56,12 +58,40 @@ func BenchmarkLatency(b *testing.B) {
 	}
 }
 
+// BenchmarkOverhead reports the median time of sequential requests behind each kind of lock, with
+// Redis on loopback. The locks alternate in rounds of 200 requests.
+func BenchmarkOverhead(b *testing.B) {
+	server := redistest.Start(b)
+	client := redis.NewClient(&redis.Options{Addr: server.Addr()})
+	defer client.Close()
+	source, err := os.ReadFile("../../middleware/redsynclock/confirm.lua")
+	require.NoError(b, err)
+	script, err := client.ScriptLoad(b.Context(), string(source)).Result()
+	require.NoError(b, err)
+
+	pods := guardedHandlers(b, server.Addr())
+	pods["memlock"] = httplock.New(memlock.New(), keyfuncs.Header("User"))(noContent)
+	pods["redsync+fence"] = behindRedsync(fencingClient{client, script})
+	latencies := make(map[string][]time.Duration)
+	for b.Loop() {
+		for name, pod := range pods {
+			for user := range 200 {
+				latencies[name] = append(latencies[name], timeRequest(b, pod, user))
+			}
+		}
+	}
+	require.NoError(b, client.Get(b.Context(), "fence:lock:0").Err(), "the fence script has not run")
+	b.ReportMetric(0, "ns/op")
+	for name, times := range latencies {
+		b.ReportMetric(medianSeconds(times)*1e6, name+"-µs")
+	}
+}
+
 // guardedHandlers returns an empty handler behind each kind of lock.
 func guardedHandlers(b *testing.B, addr string) map[string]http.Handler {
 	// The default pool of 10 connections for each core would make the hand-written middleware queue.
 	large := redis.NewClient(&redis.Options{Addr: addr, PoolSize: 100})
 	b.Cleanup(func() { _ = large.Close() })
-	mutexes := redsync.New(goredis.NewPool(large))
 
 	client := redis.NewClient(&redis.Options{Addr: addr})
 	b.Cleanup(func() { _ = client.Close() })
@@ -72,20 +102,41 @@ func guardedHandlers(b *testing.B, addr string) map[string]http.Handler {
 	require.NoError(b, err)
 	b.Cleanup(func() { _ = polling.Close() })
 
-	handler := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })
 	return map[string]http.Handler{
-		"redislock":   httplock.New(scripted, keyfuncs.Header("User"))(handler),
-		"redsynclock": httplock.New(polling, keyfuncs.Header("User"))(handler),
-		"redsync": http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			mutex := mutexes.NewMutex("lock:" + r.Header.Get("User"))
-			if err := mutex.LockContext(r.Context()); err != nil {
-				w.WriteHeader(http.StatusTooManyRequests)
-				return
-			}
-			defer mutex.UnlockContext(context.WithoutCancel(r.Context()))
-			handler(w, r)
-		}),
+		"redislock":   httplock.New(scripted, keyfuncs.Header("User"))(noContent),
+		"redsynclock": httplock.New(polling, keyfuncs.Header("User"))(noContent),
+		"redsync":     behindRedsync(large),
 	}
+}
+
+var noContent = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })
+
+// behindRedsync returns an empty handler behind hand-written redsync middleware.
+func behindRedsync(client redis.UniversalClient) http.Handler {
+	mutexes := redsync.New(goredis.NewPool(client))
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		mutex := mutexes.NewMutex("lock:" + r.Header.Get("User"))
+		if err := mutex.LockContext(r.Context()); err != nil {
+			w.WriteHeader(http.StatusTooManyRequests)
+			return
+		}
+		defer mutex.UnlockContext(context.WithoutCancel(r.Context()))
+		noContent(w, r)
+	})
+}
+
+// A fencingClient adds the fence script of redsynclock to the round trip of each SET NX.
+type fencingClient struct {
+	*redis.Client
+	script string // SHA-1 digest
+}
+
+func (c fencingClient) SetNX(ctx context.Context, key string, token any, ttl time.Duration) *redis.BoolCmd {
+	pipe := c.Pipeline()
+	set := pipe.SetNX(ctx, key, token, ttl)
+	pipe.EvalSha(ctx, c.script, []string{key, "reservation:" + key, "fence:" + key}, token, ttl.Milliseconds())
+	_, err := pipe.Exec(ctx)
+	return redis.NewBoolResult(set.Val(), err)
 }
 
 // sendAtRate starts requests at random times for a quarter of a second, and returns their latencies.
@@ -97,17 +148,20 @@ func sendAtRate(b *testing.B, pod http.Handler, perSecond int) []time.Duration {
 	for i := range latencies {
 		next = next.Add(time.Duration(rand.ExpFloat64() * float64(time.Second) / float64(perSecond)))
 		time.Sleep(time.Until(next))
-		requests.Go(func() {
-			w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", nil)
-			r.Header.Set("User", strconv.Itoa(i))
-			start := time.Now()
-			pod.ServeHTTP(w, r)
-			latencies[i] = time.Since(start)
-			assert.Equal(b, http.StatusNoContent, w.Code)
-		})
+		requests.Go(func() { latencies[i] = timeRequest(b, pod, i) })
 	}
 	requests.Wait()
 	return latencies
+}
+
+func timeRequest(b *testing.B, pod http.Handler, user int) time.Duration {
+	w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", nil)
+	r.Header.Set("User", strconv.Itoa(user))
+	start := time.Now()
+	pod.ServeHTTP(w, r)
+	took := time.Since(start)
+	assert.Equal(b, http.StatusNoContent, w.Code)
+	return took
 }
 
 func medianSeconds(times []time.Duration) float64 {
