@@ -37,7 +37,8 @@ var (
 
 // For returns the Sharer for guards that use l. With a Locker from redislock.New, all processes
 // with the same Redis and prefix share responses. With any other Locker, only the requests of
-// this process do. Several guards can use one Sharer. The error lists every invalid argument.
+// this process do. Guards in one process share responses only if they use the same Sharer.
+// The error lists every invalid argument.
 func For(l lock.Locker, opts ...Option) (*Sharer, error) {
 	c, err := newConfig(opts)
 	if base.IsNil(l) {
