@@ -10,11 +10,13 @@ import (
 	"path"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/go-zookeeper/zk"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/base"
@@ -77,6 +79,7 @@ func TestOneServer(t *testing.T) {
 		"a silent connection is replaced":              silentConnectionIsReplaced,
 		"a slow connection is kept":                    slowConnectionIsKept,
 		"a long timeout outlasts a stall":              longTimeoutOutlastsStall,
+		"the end of a lease is not an outage":          endOfLeaseIsNoOutage,
 		"refused writes stay an outage":                refusedWritesStayAnOutage,
 		"other identities have no access":              otherIdentitiesHaveNoAccess,
 		"an ACL admits several identities":             aclAdmitsSeveralIdentities,
@@ -309,6 +312,34 @@ func longTimeoutOutlastsStall(t *testing.T, s *site) {
 	s.proxy.Hold(true)
 	time.AfterFunc(1500*time.Millisecond, func() { s.proxy.Hold(false) })
 	hold(t, l, "key")
+}
+
+// The first renewal reads the holder's entry. The lease ends during that read, long before any timeout.
+// The read's deadline races with its cancellation, so the case needs many leases.
+func endOfLeaseIsNoOutage(t *testing.T, s *site) {
+	const opGetData = 4
+	var stalled atomic.Bool
+	l := s.proxied(withTap(func(packet []byte) bool {
+		if bytes.Contains(packet, []byte("/locks/key")) && packet[11] == opGetData && !stalled.Swap(true) {
+			s.proxy.Hold(true)
+		}
+		return false
+	}))
+	var holders sync.WaitGroup
+	for i := range 30 {
+		holders.Go(func() {
+			if lease, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{}); assert.NoError(t, err) {
+				<-lease.Context().Done()
+			}
+		})
+	}
+	guardtest.Await[lock.Lost](t, &s.events)
+	holders.Wait()
+	s.proxy.Hold(false)
+	ready(t, l)
+	for _, event := range s.events.All() {
+		require.IsType(t, lock.Lost{}, event)
+	}
 }
 
 func refusedWritesStayAnOutage(t *testing.T, s *site) {

@@ -68,6 +68,7 @@ func (s *session) do(ctx context.Context, op operation) error {
 	switch {
 	case isAnswer(err):
 		s.succeeded(ctx)
+	case lockcore.IsPatient(ctx) && ctx.Err() != nil: // the lease has ended, and the heartbeat reports a silence
 	case !errors.Is(ctx.Err(), context.Canceled):
 		s.health.Failed(ctx, err)
 	}
