@@ -55,6 +55,7 @@ var rows = []struct {
 			s.pauseFor(s.t, d)
 		}
 	})},
+	{name: "healthy store, grants that expire in a pause", run: grantsExpireInAPause},
 	{name: "healthy store, throttled pod", args: longSession, run: healthyStore(func(s *scene) { s.Throttle(100*time.Millisecond, 900*time.Millisecond) })},
 	{name: "healthy store, busy pod", run: healthyStore(func(s *scene) { s.delayGoroutines(200*time.Millisecond, beyondTTL) })},
 	{name: "healthy store, congested pod", run: congestedPod},
@@ -172,6 +173,19 @@ func healthyStore(disturb func(*scene)) func(*scene) {
 		s.assertAllServed("running handlers", running())
 		s.assertNoOutage(s.t)
 	}
+}
+
+func grantsExpireInAPause(s *scene) {
+	if strings.Contains(s.t.Name(), "/redislock") {
+		s.t.Skip("redislock uses the fallback here: see docs/operation/outages.md")
+	}
+	const requests, roundTrip = 10, 100 * time.Millisecond
+	s.setRoundTrip(roundTrip)
+	s.send("quick", requests, roundTrip, "plain")
+	s.pauseFor(s.t, beyondTTL)
+	results := s.wait()
+	assert.Equal(s.t, requests, results[served]+results[unavailable], results)
+	assert.NotContains(s.t, s.Output(), "reqlock: fallback started")
 }
 
 func congestedPod(s *scene) {
