@@ -90,7 +90,7 @@ func TestBusyPodWithAWrappedClientUsesNoFallback(t *testing.T) {
 	const requests, locker = 100, "redsynclock-wrapped"
 	p := startProcess(t, locker, startServers(t, locker, directly), []string{"GOMAXPROCS=1"}, "-store", redistest.Start(t).Addr())
 	assert.Equal(t, served, p.post("/busy?delay=400ms&for=15s"))
-	p.send("quick", requests, 10*time.Second, "plain")
+	p.send("quick", requests, 0, "plain") // Only in a burst do the calls reach the deadlines of go-redis.
 	results := p.wait()
 	t.Log(results)
 	assert.Equal(t, requests, results[served]+results[unavailable])
