@@ -344,10 +344,9 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 	if errors.Is(err, lock.ErrBusy) {
 		return nil, err
 	}
-	if time.Now().After(ValidUntil(sent, claim.TTL)) {
-		// A congested or paused process can read a prompt reply this late. redsync then returns its own error.
-		err = cmp.Or(err, errors.New("the reply took longer than the TTL"))
-		err = lag.Measure(callCtx, time.Time{}).Blame(err)
+	if err == nil && time.Now().After(ValidUntil(sent, claim.TTL)) {
+		// A congested or paused process can read a prompt reply this late. With less lag, the store is too slow.
+		err = lag.Measure(callCtx, time.Time{}).Blame(errors.New("the reply took longer than the TTL"))
 	}
 	if err != nil {
 		l.releaseInBackground(claim)

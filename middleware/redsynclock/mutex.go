@@ -80,6 +80,9 @@ func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error)
 	if err == nil {
 		return a.fence, nil
 	}
+	if errors.Is(err, redsync.ErrFailed) { // all servers have granted the lock, but it has already expired
+		return 0, lag.Measure(ctx, time.Time{}).Blame(err)
+	}
 	if v := countVotes(err); v.taken > 0 && !b.servers.blockedBy(v.failed) {
 		if a.reserved.Load() {
 			return 0, lockcore.ErrReserved
