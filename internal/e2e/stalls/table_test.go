@@ -182,6 +182,7 @@ func grantsExpireInAPause(s *scene) {
 	const requests, roundTrip = 10, 100 * time.Millisecond
 	s.setRoundTrip(roundTrip)
 	s.send("quick", requests, roundTrip, "plain")
+	s.setRoundTrip(0) // The delay only keeps commands in flight. It must not slow down the logins after the pause.
 	s.pauseFor(s.t, beyondTTL)
 	results := s.wait()
 	assert.Equal(s.t, requests, results[served]+results[unavailable], results)
