@@ -115,7 +115,9 @@ func (s *script) call(ctx context.Context, method string, c lockcore.Claim) erro
 	if r.arrived {
 		ctx = context.WithoutCancel(ctx)
 	}
-	base.Sleep(ctx, r.after)
+	if r.after > 0 { // Concurrent timers that are already due crash the race detector of Go 1.26.
+		base.Sleep(ctx, r.after)
+	}
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}

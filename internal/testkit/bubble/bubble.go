@@ -37,6 +37,7 @@ import (
 func Test(t *testing.T, f func(t *testing.T)) {
 	t.Helper()
 	t.Setenv("REQLOCK_BUBBLE", t.Name()) // panics in a parallel test
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(maxProcs))
 	// miniredis allocates a Lua interpreter for each script, and a test has a small heap.
 	defer debug.SetGCPercent(debug.SetGCPercent(800))
 	emptyPools()
