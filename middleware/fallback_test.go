@@ -67,10 +67,11 @@ func TestMutualExclusionWhileThePrimaryFlaps(t *testing.T) {
 				go func() {
 					defer close(flapped)
 					for {
+						time.Sleep(rand.N[time.Duration](5) * 100 * time.Microsecond)
 						select {
 						case <-stop:
 							return
-						case <-time.After(rand.N[time.Duration](5) * 100 * time.Microsecond):
+						default:
 						}
 						primary.Fail(lock.ErrUnavailable)
 						if rand.IntN(2) == 0 {
