@@ -77,24 +77,27 @@ func connect(config history.PodConfig) *product {
 
 func connectRedis(config history.PodConfig) (*redislock.Locker, error) {
 	dial := proxies(config.Proxies).dial
+	// By default, the longer TTL of the route Busy would extend the grace period into the next fault.
+	// That route needs no grace period, because its handlers never run during a restart.
+	grace := redislock.WithRestartGrace(history.TTL)
 	switch config.Backend {
 	case "singleshard": // the small pool makes concurrent calls form batches
-		return redislock.New(redis.NewClient(&redis.Options{Addr: config.Redis[0], Dialer: dial, PoolSize: 2}), redislock.WithSingleShard())
+		return redislock.New(redis.NewClient(&redis.Options{Addr: config.Redis[0], Dialer: dial, PoolSize: 2}), redislock.WithSingleShard(), grace)
 	case "sentinel":
 		return redislock.New(redis.NewFailoverClient(&redis.FailoverOptions{
 			MasterName: config.Master, SentinelAddrs: config.Redis,
 			Dialer: dial, DialTimeout: time.Second, ReadTimeout: time.Second,
-		}))
+		}), grace)
 	case "cluster":
-		return redislock.New(redis.NewClusterClient(&redis.ClusterOptions{Addrs: config.Redis, Dialer: dial}))
+		return redislock.New(redis.NewClusterClient(&redis.ClusterOptions{Addrs: config.Redis, Dialer: dial}), grace)
 	case "quorum":
 		var masters []redis.UniversalClient
 		for _, addr := range config.Redis {
 			masters = append(masters, redis.NewClient(&redis.Options{Addr: addr, Dialer: dial}))
 		}
-		return redislock.NewQuorum(masters)
+		return redislock.NewQuorum(masters, grace)
 	default:
-		return redislock.New(redis.NewClient(&redis.Options{Addr: config.Redis[0], Dialer: dial}))
+		return redislock.New(redis.NewClient(&redis.Options{Addr: config.Redis[0], Dialer: dial}), grace)
 	}
 }
 
