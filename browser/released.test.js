@@ -80,3 +80,13 @@ test("a program for 0.6.0", async (t) => {
     assert.deepEqual([value, requests.length], [504, 1]);
   });
 });
+
+test("a program for 0.7.0", async (t) => {
+  const pay = async (client) => (await client.fetch(`${site}/pay`, post)).status;
+  for (const status of [402, 409, 410]) {
+    await t.test(`a payment page gets its handler's ${status} without a retry`, async (t) => {
+      const { value, requests } = await simulate(t, [json(status, { state: "unpaid" })], pay, { idempotent: true });
+      assert.deepEqual([value, requests.length], [status, 1]);
+    });
+  }
+});

@@ -31,7 +31,9 @@ type simulation struct {
 
 var allFaults = []any{502, 504, "cut", "end", "silence"}
 
-var releasesWithClient = map[string]string{"0.4.0": releasetest.Fourth, "0.5.0": releasetest.Fifth, "0.6.0": releasetest.Sixth}
+var releasesWithClient = map[string]string{
+	"0.4.0": releasetest.Fourth, "0.5.0": releasetest.Fifth, "0.6.0": releasetest.Sixth, "0.7.0": releasetest.Seventh,
+}
 
 func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 	client, err := filepath.Abs("browser/reqlock.js")
@@ -51,7 +53,7 @@ func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 }
 
 func TestReleasedBrowserClientsWorkWithCurrentPods(t *testing.T) {
-	for version, faults := range map[string][]any{"0.4.0": {"cut"}, "0.5.0": allFaults, "0.6.0": allFaults} {
+	for version, faults := range map[string][]any{"0.4.0": {"cut"}, "0.5.0": allFaults, "0.6.0": allFaults, "0.7.0": allFaults} {
 		t.Run(version, func(t *testing.T) {
 			parallel(t)
 			sim := simulation{ClientFile: releasedClient(t, version), Users: 12, FaultKinds: faults, HangAfter: 60_000}
@@ -75,6 +77,7 @@ func TestReleasedProgramsMatchTheirClients(t *testing.T) {
 	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.5.0$`, newer)
 	assert.Regexp(t, `not ok \d+ - a slow report starts once`, newer, "the program must detect that 0.5.0 repeats a slow POST")
 	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.6.0$`, report("0.6.0"))
+	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.7.0$`, report("0.7.0"))
 }
 
 func TestSimulationFindsTheFaultsOfTheFirstClient(t *testing.T) {

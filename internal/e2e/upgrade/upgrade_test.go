@@ -22,6 +22,7 @@ const (
 	fourth
 	fifth
 	sixth
+	seventh
 )
 
 var releases = []struct {
@@ -29,12 +30,13 @@ var releases = []struct {
 	sources []string // files of the pod that compile with this version
 	setups  []string
 }{
-	first:  {releasetest.First, []string{"pod.go"}, []string{"redislock"}},
-	second: {releasetest.Second, []string{"pod.go", "pod_71377d0.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock"}},
-	third:  {releasetest.Third, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
-	fourth: {releasetest.Fourth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
-	fifth:  {releasetest.Fifth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
-	sixth:  {releasetest.Sixth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	first:   {releasetest.First, []string{"pod.go"}, []string{"redislock"}},
+	second:  {releasetest.Second, []string{"pod.go", "pod_71377d0.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock"}},
+	third:   {releasetest.Third, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	fourth:  {releasetest.Fourth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	fifth:   {releasetest.Fifth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	sixth:   {releasetest.Sixth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	seventh: {releasetest.Seventh, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 }
 
 var (

@@ -15,12 +15,13 @@ import (
 
 // The released commits.
 const (
-	First  = "c7d768401a85116269dde40499169bfb5e8c02e0"
-	Second = "71377d021a08e1cb4a61ac98bef0fa25aaf706b3"
-	Third  = "fc3b53a6013fc5e03a2cac9ef71f5e1dbd283b1a"
-	Fourth = "80a180a4c54dbb521aab89e8d72593740a22ce67"
-	Fifth  = "5a8ad8817229f825e9e6b771b75f304a4ea57354"
-	Sixth  = "b0745caca48bf6368329cf620dfbb0a499e12d9d"
+	First   = "c7d768401a85116269dde40499169bfb5e8c02e0"
+	Second  = "71377d021a08e1cb4a61ac98bef0fa25aaf706b3"
+	Third   = "fc3b53a6013fc5e03a2cac9ef71f5e1dbd283b1a"
+	Fourth  = "80a180a4c54dbb521aab89e8d72593740a22ce67"
+	Fifth   = "5a8ad8817229f825e9e6b771b75f304a4ea57354"
+	Sixth   = "b0745caca48bf6368329cf620dfbb0a499e12d9d"
+	Seventh = "04508a70f619e4adc2f41844cc68ed09a91eca3e"
 )
 
 // Build compiles the files of a main package against a commit, and returns the binary.
