@@ -7,12 +7,12 @@ import (
 	"strconv"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/middleware"
 )
 
@@ -33,7 +33,7 @@ func (s *site) sendTimed() (*visitor, func() time.Duration) {
 func TestEachRequestIsRejectedAfterItsOwnWait(t *testing.T) {
 	const wait = 300 * time.Millisecond
 	eachProtocol(t, func(t *testing.T, p setup) {
-		synctest.Test(t, func(t *testing.T) {
+		bubble.Test(t, func(t *testing.T) {
 			p.guard = append(p.guard, middleware.WithWait(wait))
 			s := serve(t, p)
 			release := s.hold()
@@ -61,7 +61,7 @@ func TestEachRequestIsRejectedAfterItsOwnWait(t *testing.T) {
 func TestFollowerBecomesLeaderWhenTheLeadersWaitEnds(t *testing.T) {
 	const wait = time.Second
 	eachProtocol(t, func(t *testing.T, p setup) {
-		synctest.Test(t, func(t *testing.T) {
+		bubble.Test(t, func(t *testing.T) {
 			p.guard = append(p.guard, middleware.WithWait(wait))
 			s := serve(t, p)
 			release := s.hold()

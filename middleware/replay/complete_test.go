@@ -10,12 +10,12 @@ import (
 	"net/http"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -250,7 +250,7 @@ func TestDetachIsBounded(t *testing.T) {
 		for name, most := range map[string]time.Duration{"short": 50 * time.Millisecond, "disabled": 0, "long but unkeyed": time.Hour} {
 			t.Run(fmt.Sprintf("%s/join=%v", name, joined), func(t *testing.T) {
 				eachProtocol(t, func(t *testing.T, p setup) {
-					synctest.Test(t, func(t *testing.T) {
+					bubble.Test(t, func(t *testing.T) {
 						p.opts = []replay.Option{replay.WithDetach(most)}
 						if joined {
 							p.guard = append(p.guard, middleware.WithJoin(join.New(nil)))
