@@ -30,7 +30,9 @@ func _() []redis.UniversalClient {
 
 func _(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
 	local := memlock.New() // share it between all guards of a Locker
-	guard := httplock.New(locks, key, middleware.WithFallback(local))
+	guard := httplock.New(locks, key,
+		middleware.WithOutageWait(5*time.Second), // wait for the store first
+		middleware.WithFallback(local))           // then lock only inside this pod
 	return guard
 }
 

@@ -1,6 +1,7 @@
 package docstest_test
 
 import (
+	"log/slog"
 	"regexp"
 	"slices"
 	"strings"
@@ -15,6 +16,11 @@ var (
 	causeInCode = regexp.MustCompile(`(?:\bCause:\s+|\bwarning\{)"(\w+)"`)
 	causeRow    = regexp.MustCompile("(?m)^\\| (`\\w+`(?:, `\\w+`)*) \\| \\S")
 )
+
+// This function compiles the code in docs/operation/troubleshooting.md.
+func _() {
+	slog.SetLogLoggerLevel(slog.LevelDebug)
+}
 
 func TestTroubleshootingExplainsEveryCause(t *testing.T) {
 	t.Chdir("../../..")
