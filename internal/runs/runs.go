@@ -164,8 +164,8 @@ type StopStore interface {
 	// whether the message has a Holding, and then notifies that Holding if possible.
 	Stop(ctx context.Context, id MessageID, keep time.Duration) (held bool, err error)
 
-	// Stopped reports whether the message has a Stop.
-	Stopped(ctx context.Context, id MessageID) (bool, error)
+	// Stopped reports whether the message has a Stop. awaited is false for a periodic check.
+	Stopped(ctx context.Context, id MessageID, awaited bool) (bool, error)
 
 	// Hold returns a Holding that is not stored yet. It calls stop when it finds a Stop.
 	Hold(id MessageID, ttl time.Duration, stop func()) Holding

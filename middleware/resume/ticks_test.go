@@ -9,9 +9,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
@@ -25,6 +27,63 @@ func TestAppendsAndChecksForStopsShareTicks(t *testing.T) {
 
 func TestSlowStoreGetsFewerAppends(t *testing.T) {
 	require.Equal(t, 4, busyMoments(t, 1, 50*time.Millisecond))
+}
+
+// On a tick, all running streams append, and all waiting messages check for their Stops.
+func TestNoClientWaitsBehindATick(t *testing.T) {
+	const chats, tick, roundTrip = 64, 200 * time.Millisecond, 4 * time.Millisecond
+	bubble.Test(t, func(t *testing.T) {
+		link, epoch := newLink(t), time.Now()
+		g, err := middleware.NewGuard(memlock.New(), key, middleware.WithWait(time.Minute),
+			middleware.WithResume(resume.New(sitetest.OpenLinkedLocks(t, link)), user))
+		require.NoError(t, err)
+		request := func(method, chat, message string) *http.Request {
+			r := httptest.NewRequest(method, "/?message="+message, nil)
+			r.Header = http.Header{"User": {"ann"}, "Chat": {chat}, "Idempotency-Key": {message}}
+			return r
+		}
+		var streams sync.WaitGroup
+		defer streams.Wait()
+		done := make(chan struct{})
+		defer close(done)
+		endless := httplock.Wrap(g)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Type", "text/event-stream")
+			for !base.IsClosed(done) {
+				_, _ = io.WriteString(w, "data: x\n\n")
+				time.Sleep(tick / 2)
+			}
+		}))
+		for i := range 2 * chats { // The second message of each chat waits.
+			streams.Go(func() {
+				endless.ServeHTTP(httptest.NewRecorder(), request(http.MethodPost, fmt.Sprint(i%chats), fmt.Sprint(i)))
+			})
+		}
+		time.Sleep(time.Second)
+		link.Delay(0, roundTrip)
+
+		// took returns the duration of a request that starts at an offset after a tick of all calls.
+		took := func(offset time.Duration, h http.Handler, r *http.Request) time.Duration {
+			time.Sleep(time.Second - time.Since(epoch)%time.Second + offset)
+			start := time.Now()
+			h.ServeHTTP(httptest.NewRecorder(), r)
+			return time.Since(start)
+		}
+		short := httplock.Wrap(g)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Type", "text/event-stream")
+			_, _ = io.WriteString(w, "data: x\n\n")
+		}))
+		message := func(offset time.Duration) time.Duration {
+			return took(offset, short, request(http.MethodPost, "new", offset.String()))
+		}
+		message(0) // opens the connections
+		assert.Equal(t, message(tick*3/4), message(time.Millisecond), "a whole message")
+		assert.Equal(t, roundTrip, took(time.Millisecond, http.HandlerFunc(g.Resume), request(http.MethodGet, "none", "m")), "a reload")
+		stop := func(offset time.Duration) time.Duration {
+			return took(offset, http.HandlerFunc(g.Stop), request(http.MethodPost, "none", "m"))
+		}
+		stop(0) // loads the script
+		assert.Equal(t, stop(tick*3/4), stop(time.Millisecond), "a Stop")
+	})
 }
 
 // busyMoments returns the number of moments in one second at which running streams send commands.

@@ -37,6 +37,7 @@ const (
 	OpRenewReservation
 	OpAppendLog
 	OpReadLog
+	OpAwaitedLog // a call for a log or a Stop that delays a request
 	OpSyncSlots
 	opPatient // see SendPatiently
 	numOps

@@ -31,7 +31,8 @@ const (
 	// server's work for all concurrent round trips well below the timeout.
 	maxRecordBatch, maxQuotaBatch = 8, 32
 
-	// The logs of package resume use logConns connections for appends, and as many for reads.
+	// Package resume uses logConns connections each for periodic appends, for reads, and for the
+	// calls that delay a request. The appends of all streams arrive at once, and fill their queue.
 	// Small batches keep busy streams from delaying the commands of locks.
 	logConns, maxLogBatch, maxLaggingLogBatch = 2, 16, 256
 
@@ -100,8 +101,8 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	addBatcher(record, limit, maxRecordBatch, OpPutRecord, OpDropRecord)
 	addBatcher(quota, limit, maxQuotaBatch, OpReserve, OpCheckQuota)
 	addBatcher(quota, limit, maxQuotaBatch, OpSettle, OpRenewReservation)
-	logs := e.WithHooks(e.NewClient(2 * logConns))
-	for _, op := range []Op{OpAppendLog, OpReadLog} {
+	logs := e.WithHooks(e.NewClient(3 * logConns))
+	for _, op := range []Op{OpAppendLog, OpReadLog, OpAwaitedLog} {
 		addBatcher(logs, logConns, maxLogBatch, op)
 		srv.batchers[op].laggingSize = maxLaggingLogBatch
 	}

@@ -51,6 +51,14 @@ func (s logStore) do(ctx context.Context, op node.Op, key string, build node.Bui
 
 func (s logStore) maxWait() time.Duration { return max(maxQueueWait, s.router.Env.Timeouts.Call) }
 
+// awaitedOr returns op for a periodic call. A call that delays a request has a queue of its own.
+func awaitedOr(op node.Op, awaited bool) node.Op {
+	if awaited {
+		return node.OpAwaitedLog
+	}
+	return op
+}
+
 func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (read bool, err error) {
 	latest, stream, archive, marker := s.keys(id)
 	args := []any{latest, stream, archive, marker, id.Run, u.Open, u.After, wire.Millis(u.Running), wire.Millis(u.Running + u.Keep), len(u.Archive)}
@@ -60,7 +68,8 @@ func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (rea
 	for _, data := range u.Entries {
 		args = append(args, data)
 	}
-	c := &node.Call{Op: node.OpAppendLog, Key: stream, Build: func(*node.Call) wire.Command { return appendScript.Command(args...) }}
+	op := awaitedOr(node.OpAppendLog, u.Open || u.Running == 0)
+	c := &node.Call{Op: op, Key: stream, Build: func(*node.Call) wire.Command { return appendScript.Command(args...) }}
 	err = s.router.Renew(ctx, s.maxWait(), u.Until, c, func(error) bool { return !u.Until.IsZero() })
 	if c.Reply == int64(-1) {
 		return false, runs.ErrGap
@@ -69,11 +78,11 @@ func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (rea
 }
 
 func (s logStore) Latest(ctx context.Context, owner runs.Owner) (run string, err error) {
-	return s.get(ctx, s.latestKey(owner))
+	return s.get(ctx, node.OpAwaitedLog, s.latestKey(owner))
 }
 
-func (s logStore) get(ctx context.Context, key string) (string, error) {
-	c, err := s.do(ctx, node.OpReadLog, key, func(c *node.Call) wire.Command {
+func (s logStore) get(ctx context.Context, op node.Op, key string) (string, error) {
+	c, err := s.do(ctx, op, key, func(c *node.Call) wire.Command {
 		return wire.Command{Args: []any{"get", c.Key}}
 	})
 	value, _ := c.Reply.(string)
@@ -129,15 +138,15 @@ func (s logStore) stopKeys(id runs.MessageID) (stops, holder string) {
 
 func (s logStore) Stop(ctx context.Context, id runs.MessageID, keep time.Duration) (held bool, err error) {
 	stops, holder := s.stopKeys(id)
-	c, err := s.do(ctx, node.OpAppendLog, stops, func(*node.Call) wire.Command {
+	c, err := s.do(ctx, node.OpAwaitedLog, stops, func(*node.Call) wire.Command {
 		return stopScript.Command(stops, holder, id.Name, wire.Millis(keep), maxStops)
 	})
 	return c.Reply == int64(1), err
 }
 
-func (s logStore) Stopped(ctx context.Context, id runs.MessageID) (bool, error) {
+func (s logStore) Stopped(ctx context.Context, id runs.MessageID, awaited bool) (bool, error) {
 	key, _ := s.stopKeys(id)
-	stops, err := s.get(ctx, key)
+	stops, err := s.get(ctx, awaitedOr(node.OpReadLog, awaited), key)
 	return strings.Contains(stops, id.Name+" "), err
 }
 
@@ -158,7 +167,8 @@ type holding struct {
 
 func (h *holding) Renew() (notified bool, err error) {
 	stops, holder := h.store.stopKeys(h.id)
-	c, err := h.store.do(context.Background(), node.OpAppendLog, stops, func(c *node.Call) wire.Command {
+	first := h.inbox == nil
+	c, err := h.store.do(context.Background(), awaitedOr(node.OpAppendLog, first), stops, func(c *node.Call) wire.Command {
 		if h.inbox != c.Server.Inbox {
 			h.inbox.Unregister(h.token)
 			h.inbox = c.Server.Inbox
@@ -179,7 +189,7 @@ func (h *holding) Renew() (notified bool, err error) {
 func (h *holding) End() {
 	h.inbox.Unregister(h.token)
 	_, holder := h.store.stopKeys(h.id)
-	_, _ = h.store.do(context.Background(), node.OpAppendLog, holder, func(c *node.Call) wire.Command {
+	_, _ = h.store.do(context.Background(), node.OpAwaitedLog, holder, func(c *node.Call) wire.Command {
 		return wire.Command{Args: []any{"del", c.Key}}
 	})
 }
