@@ -63,8 +63,9 @@ func (c *claim) mayRecord(copied *transcript.Copy) bool {
 	if c.r.Context().Err() == nil || copied.Length >= 0 || transcript.Bodiless(c.r.Method, status) {
 		return true
 	}
-	// The guard treats no other response of a cancelled handler as whole.
-	return copied.Late && status/100 == 2 && (isEvent(c.entry) || respwriter.DeclaresJSON(copied.Header))
+	// The guard treats no other response of a cancelled handler as whole. It also accepts a
+	// Content-Type that the handler has set after the status.
+	return copied.Late && status/100 == 2 && (isEvent(c.entry) || respwriter.DeclaresJSON(c.tee.Header()))
 }
 
 // End implements [middleware.Claim].

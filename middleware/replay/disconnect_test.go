@@ -8,6 +8,7 @@ import (
 	"net/http/httptest"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -75,4 +76,21 @@ func TestHeadResponseIsRecordedDespiteAWriteError(t *testing.T) {
 	})).ServeHTTP(disconnectedWriter{httptest.NewRecorder()}, r.WithContext(ctx))
 	guard(counting()).ServeHTTP(retry, r)
 	assert.Equal(t, http.StatusAccepted, retry.Code)
+}
+
+// http.TimeoutHandler sends a header that the handler sets after WriteHeader, so such handlers exist.
+func TestLateJSONIsRecordedIfItsTypeFollowsItsStatus(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithReplay(replay.New(nil, time.Minute, unkeyed...)))
+		slow := guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			time.Sleep(2 * time.Second)
+			w.WriteHeader(http.StatusCreated)
+			w.Header().Set("Content-Type", "application/json")
+			_, _ = io.WriteString(w, `{"order":7}`)
+		}))
+		http.TimeoutHandler(slow, time.Second, "").ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", nil))
+		retry := httptest.NewRecorder()
+		guard(counting()).ServeHTTP(retry, httptest.NewRequest(http.MethodPost, "/", nil))
+		assert.Equal(t, `{"order":7}`, retry.Body.String())
+	})
 }
