@@ -143,6 +143,17 @@ func TestResumeFindsTheEventIDsOfTheHandler(t *testing.T) {
 	assert.Equal(t, http.StatusGone, p.get("unknown").status())
 }
 
+// The cookbook of Echo writes an ID field even if the event has no ID.
+func TestStreamWithEmptyIDsResumes(t *testing.T) {
+	t.Parallel()
+	p := setup{}.start(t)
+	first, handler := p.post()
+	for _, data := range "abcdef" {
+		handler.write("id: \ndata: " + string(data) + "\n\n")
+	}
+	p.get(first.expect("a", "b", "c")).expect("d", "e", "f")
+}
+
 func TestStreamExpires(t *testing.T) {
 	eachStoreInBubble(t, setup{log: []resume.Option{resume.WithKeep(time.Second)}}, func(t *testing.T, a, b *pod) {
 		handler, id := a.abandon()

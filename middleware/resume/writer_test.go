@@ -32,6 +32,7 @@ func TestEventsGetIDs(t *testing.T) {
 	for _, tt := range []struct{ name, written, want string }{
 		{"data", "data: a\n\nevent: e\ndata\n\n", "data: a\nid: R:1\n\nevent: e\ndata\nid: R:2\n\n"},
 		{"own ID", "data: a\nid: 7\n\ndata: id: b\n\n", "data: a\nid: 7\n\ndata: id: b\nid: R:2\n\n"},
+		{"empty ID", "id: \ndata: a\n\nevent: ping\nid\n\n", "id: \ndata: a\nid: R:1\n\nevent: ping\nid\nid: R:2\n\n"},
 		{"no data", "retry: 5\n\n: ping\n\n\n", "retry: 5\n\n: ping\n"},
 		{"CRLF", "data: a\r\n\r\n: b\r\n\r\n", "data: a\r\nid: R:1\n\r\n: b\r\n"},
 		{"CR", "event: e\rdata: a\r\r", "event: e\rdata: a\rid: R:1\n\r\n"},
@@ -100,6 +101,7 @@ func TestEventIDsDependOnTheClientAndTheFormat(t *testing.T) {
 		{"Gemini", nil, nil, ping + gemini + ping + gemini, ping + gemini + ping + gemini},
 		{"Gemini for an event source", nil, accepts, gemini, "id: R:0\n\ndata: " + geminiChunk + "\nid: R:1\n\n"},
 		{"switched off", []resume.Option{resume.WithoutEventIDs()}, accepts, ping + a, ping + a},
+		{"switched off, own ID", []resume.Option{resume.WithoutEventIDs()}, nil, "id: 7\n" + a + ping, "id: 7\n" + a + ": ping\n"},
 	} {
 		first, handler := setup{log: tt.opts}.start(t).post(tt.header...)
 		handler.write("")
