@@ -31,7 +31,9 @@ func (b *backend) Acquire(ctx context.Context, lc lockcore.Claim) (uint64, error
 			return 0, err
 		}
 		c = b.newClaim(lc)
-		b.claims.add(c)
+		if b.claims.add(c) > maxSessionPaths/2 {
+			b.warnOfLargeSession(ctx)
+		}
 	} else if c.predecessor.Load().pending() {
 		return 0, lock.ErrBusy
 	}
@@ -197,6 +199,12 @@ type claim struct {
 	deleting  bool   // whether a delete was sent
 }
 
+// pathSize returns the bytes that the entry's path takes in a transaction.
+func (c *claim) pathSize() int {
+	const lengthPrefix, sequenceDigits = 4, 10
+	return lengthPrefix + len(c.queue) + len("/") + len(c.Token) + len(sequenceMark) + sequenceDigits
+}
+
 // exclusively returns an operation that runs op while no other operation uses c.
 func (c *claim) exclusively(op operation) operation {
 	return func(ctx context.Context, cl *client) error {
@@ -231,18 +239,25 @@ func (s semaphore) leave() { <-s }
 type claims struct {
 	mu    sync.Mutex
 	byKey map[string][]*claim
+	size  int // sum of the claims' pathSize
 }
 
-func (cs *claims) add(c *claim) {
+// add returns the new size.
+func (cs *claims) add(c *claim) int {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 	cs.byKey[c.Key] = append(cs.byKey[c.Key], c)
+	cs.size += c.pathSize()
+	return cs.size
 }
 
 func (cs *claims) remove(c *claim) {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
-	cs.byKey[c.Key] = slices.DeleteFunc(cs.byKey[c.Key], func(other *claim) bool { return other == c })
+	if i := slices.Index(cs.byKey[c.Key], c); i >= 0 {
+		cs.byKey[c.Key] = slices.Delete(cs.byKey[c.Key], i, i+1)
+		cs.size -= c.pathSize()
+	}
 	if len(cs.byKey[c.Key]) == 0 {
 		delete(cs.byKey, c.Key)
 	}

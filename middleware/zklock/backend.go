@@ -6,11 +6,13 @@ import (
 	"net/url"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/go-zookeeper/zk"
 	"golang.org/x/sync/singleflight"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/lockcore/listing"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -23,6 +25,7 @@ type backend struct {
 	fences  *fences
 	claims  claims
 	setUp   singleflight.Group // the running call of tree.create
+	warned  atomic.Bool        // whether warnOfLargeSession has sent its warning
 
 	abandoned    chan struct{} // the signal for removeAbandoned
 	stopCleaners context.CancelFunc
@@ -48,6 +51,18 @@ func newBackend(c config) *backend {
 
 func (b *backend) newClaim(c lockcore.Claim) *claim {
 	return &claim{Claim: c, queue: b.tree.queuePath(c.Key), busy: make(semaphore, 1)}
+}
+
+// maxSessionPaths is the default of jute.maxbuffer. ZooKeeper ends a session with one transaction
+// that lists the paths of its entries, and cannot read a larger one from its log (ZOOKEEPER-4306).
+const maxSessionPaths = 1 << 20
+
+func (b *backend) warnOfLargeSession(ctx context.Context) {
+	if !b.warned.Swap(true) {
+		base.Notify(ctx, b.session.config.observer, lock.Degraded{Err: errors.New(
+			"zklock: the paths of this process's locks exceed 512 KiB; if its session ends with 1 MiB, ZooKeeper can fail and not restart: " +
+				"use shorter keys or more processes, or start the servers with -Dzookeeper.closeSessionTxn.enabled=false")})
+	}
 }
 
 func (b *backend) Err() error { return b.session.health.Err() }

@@ -85,6 +85,7 @@ func TestOneServer(t *testing.T) {
 		"an ACL admits several identities":             aclAdmitsSeveralIdentities,
 		"Close keeps held keys until the session ends": closeKeepsHeldKeys,
 		"the stored format is unchanged":               storedFormat,
+		"a large session causes a warning":             largeSessionWarns,
 		"inspector":                                    func(t *testing.T, s *site) { inspecttest.Run(t, s.direct(), s.direct()) },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -126,6 +127,25 @@ func withTap(onWrite func(packet []byte) (loseReply bool)) zklock.Option {
 
 // namesEntry reports whether a request concerns an entry of the key "key".
 func namesEntry(packet []byte) bool { return bytes.Contains(packet, []byte("/locks/key/")) }
+
+// With the long root, 52 entries have just under 512 KiB of paths.
+func largeSessionWarns(t *testing.T, s *site) {
+	s.root += strings.Repeat("r", 9_950)
+	l := s.proxied()
+	for range 60 {
+		release(t, hold(t, l, "released"))
+	}
+	for i := range 52 {
+		defer release(t, hold(t, l, strconv.Itoa(i)))
+	}
+	require.Empty(t, guardtest.Of[lock.Degraded](&s.events))
+	for i := range 3 {
+		defer release(t, hold(t, l, "more"+strconv.Itoa(i)))
+	}
+	warnings := guardtest.Of[lock.Degraded](&s.events)
+	require.Len(t, warnings, 1)
+	require.ErrorContains(t, warnings[0].Err, "closeSessionTxn.enabled=false")
+}
 
 func releaseWakesOneWaiter(t *testing.T, s *site) {
 	const opGetChildren = 12
