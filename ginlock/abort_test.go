@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/assert"
 
 	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/memlock"
@@ -67,17 +68,18 @@ func TestQuietAbortsNeedsTheConnection(t *testing.T) {
 	})
 }
 
+func writeHalf(c *gin.Context) {
+	c.String(http.StatusOK, "half")
+	panic(http.ErrAbortHandler)
+}
+
 func TestQuietAbortsHidesNoPanicFromAGuard(t *testing.T) {
-	half := func(c *gin.Context) {
-		c.String(http.StatusOK, "half")
-		panic(http.ErrAbortHandler)
-	}
 	for name, mount := range map[string]func(router *gin.Engine, guard gin.HandlerFunc){
 		"inside the guard": func(router *gin.Engine, guard gin.HandlerFunc) {
-			router.Use(ginlock.QuietAborts(), guard).POST("/", ginlock.QuietAborts(), half)
+			router.Use(ginlock.QuietAborts(), guard).POST("/", ginlock.QuietAborts(), writeHalf)
 		},
 		"forwarded": func(router *gin.Engine, guard gin.HandlerFunc) {
-			router.Use(ginlock.QuietAborts(), guard).POST("/", forwardTo(router, "/new")).POST("/new", half)
+			router.Use(ginlock.QuietAborts(), guard).POST("/", forwardTo(router, "/new")).POST("/new", writeHalf)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -95,4 +97,17 @@ func TestQuietAbortsHidesNoPanicFromAGuard(t *testing.T) {
 			assert.False(t, recovered.Load())
 		})
 	}
+}
+
+func TestUnknownGinWarnsAndHidesNoPanic(t *testing.T) {
+	ginlock.ForgetGin(t)
+	var seen guardtest.Events
+	guard := ginlock.New(memlock.New(), user, middleware.WithReplay(replay.New(nil, time.Minute)), middleware.WithObserver(seen.Observe))
+	panics, router := make(chan any, 2), gin.New()
+	router.POST("/", reportPanic(panics), ginlock.QuietAborts(), guard, ginlock.QuietAborts(), writeHalf)
+	srv := sitetest.Serve(t, router, true)
+	assert.Error(t, send(t, srv, http.MethodPost, sitetest.Set("Idempotency-Key", "k")).Err)
+	receive(t, panics, "the end of the request")
+	assert.Equal(t, "guard/unknown_gin", seen.Problems())
+	assert.Contains(t, send(t, srv, http.MethodPost, sitetest.Set("Idempotency-Key", "k")).Text, string(middleware.CutShort))
 }

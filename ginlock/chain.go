@@ -11,25 +11,38 @@ import (
 	"github.com/reqlock/reqlock/internal/stores/optional"
 )
 
-// position returns the chain that c runs, and the index of the running handler. gin has no API for
-// them, so this file reads private fields. If gin renames one, every request is guarded.
-func position(c *gin.Context) (chain uintptr, index int, last bool) {
-	v := reflect.ValueOf(c).Elem()
-	if handlers, i := v.FieldByName("handlers"), v.FieldByName("index"); handlers.IsValid() && i.CanInt() {
-		return handlers.Pointer(), int(i.Int()), handlers.Len() > 0 && int(i.Int()) == handlers.Len()-1
+// knownGin reports whether this version of gin has the private fields that this file reads.
+// Otherwise a guard warns and guards every request, and QuietAborts hides no panic from a guard.
+var knownGin = func() bool {
+	c, engine := reflect.ValueOf(&gin.Context{}).Elem(), reflect.ValueOf(&gin.Engine{}).Elem()
+	for _, name := range []string{"allNoRoute", "noRoute", "allNoMethod", "noMethod"} {
+		if engine.FieldByName(name).Kind() != reflect.Slice {
+			return false
+		}
 	}
-	return 0, 0, false
+	return c.FieldByName("handlers").Kind() == reflect.Slice && c.FieldByName("index").CanInt() &&
+		c.FieldByName("engine").Kind() == reflect.Pointer
+}()
+
+// position returns the chain that c runs, and the index of the running handler. gin has no API for them.
+func position(c *gin.Context) (chain uintptr, index int, last bool) {
+	if !knownGin {
+		return 0, 0, false
+	}
+	v := reflect.ValueOf(c).Elem()
+	handlers, index := v.FieldByName("handlers"), int(v.FieldByName("index").Int())
+	return handlers.Pointer(), index, handlers.Len() > 0 && index == handlers.Len()-1
 }
 
 // bypassed reports whether the request matches no route and the guard comes from router.Use. Such
 // a request must get 404 and not 400. catchAll is true if NoRoute or NoMethod has handlers.
 func (h *handlers) bypassed() (bypassed, catchAll bool) {
-	if h.c.FullPath() != "" {
+	if h.c.FullPath() != "" || !knownGin {
 		return false, false
 	}
 	if engine := reflect.Indirect(reflect.ValueOf(h.c).Elem().FieldByName("engine")); engine.IsValid() {
 		for allField, ownField := range map[string]string{"allNoRoute": "noRoute", "allNoMethod": "noMethod"} {
-			if all, own := engine.FieldByName(allField), engine.FieldByName(ownField); all.IsValid() && own.IsValid() && all.Pointer() == h.chain {
+			if all, own := engine.FieldByName(allField), engine.FieldByName(ownField); all.Pointer() == h.chain {
 				return h.index < all.Len()-own.Len(), own.Len() > 0
 			}
 		}
@@ -45,6 +58,8 @@ var (
 
 	noRoute = warning{"no_route", "a request that matches no route was served without the guard of router.Use: " +
 		"call router.NoRoute(guard, handler) or NoMethod, or put the guard on a group if that handler needs none"}
+	unknownGin = warning{"unknown_gin", "ginlock cannot read the handler chain of this version of gin, so it also guards unknown paths, " +
+		"and reports no misplaced guard: upgrade reqlock, or use an earlier gin"}
 	guardLast = warning{"guard_last", "no handler follows the guard, so it protects nothing: put the guard before the handler; " +
 		"oapi-codegen's GinServerOptions.Middlewares end before the operation starts, so pass your authentication and then the guard to router.Use"}
 )

@@ -59,6 +59,9 @@ func Wrap(g *middleware.Guard) gin.HandlerFunc {
 			}
 			return
 		}
+		if !knownGin {
+			g.Serve(c.Writer, next.request, unknownGin)
+		}
 		if last {
 			g.Serve(c.Writer, next.request, guardLast)
 		}
