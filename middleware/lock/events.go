@@ -151,8 +151,8 @@ type (
 		For     time.Duration // minimum remaining time
 	}
 
-	// Degraded reports a problem in the set-up that limits a feature, such as a command that
-	// the backend refuses, or outer middleware that hides the connection. Err describes the
+	// Degraded reports a problem that limits a feature, such as a command that the backend
+	// refuses, outer middleware that hides the connection, or an outage. Err describes the
 	// problem and the fix. Each problem is reported once, except that foreign data under a
 	// lock's key is reported once a minute.
 	Degraded struct{ Err error }
@@ -244,7 +244,11 @@ func LogTo(log *slog.Logger) Observer {
 		case KeptBack:
 			write("reqlock: backend restarted, no free key is granted during the grace period", "backend", e.Backend, "for", e.For)
 		case Degraded:
-			write("reqlock: configuration problem", "err", e.Err)
+			if _, incident := e.Err.(interface{ Incident() }); incident { // See package degrade.
+				write("reqlock: feature degraded", "err", e.Err)
+			} else {
+				write("reqlock: configuration problem", "err", e.Err)
+			}
 		case Unprotected:
 			write("reqlock: unprotected", "feature", e.Feature, "cause", e.Cause)
 		}

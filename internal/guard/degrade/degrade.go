@@ -6,6 +6,7 @@ package degrade
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 
 	"github.com/reqlock/reqlock/internal/base"
@@ -34,6 +35,17 @@ type Problem struct {
 	Message string // description of the effect and the remedy
 }
 
+// incidentCauses are the causes that a correct set-up also has, during an outage or an overload.
+var incidentCauses = []string{
+	"store_unavailable", "overloaded", "stop_unchecked", "result_lost", "charge_lost", "leader_unreachable", "entries_missing",
+}
+
+// An incident is a warning that [lock.LogTo] does not call a configuration problem.
+type incident struct{ error }
+
+func (incident) Incident()       {}
+func (e incident) Unwrap() error { return e.error }
+
 // A Limited feature has a Problem that a guard reports when it is created.
 type Limited interface{ Problem() Problem }
 
@@ -61,6 +73,9 @@ func (r *Reporter) report(p Problem, err error, send func(lock.Event)) {
 		warning := fmt.Errorf("%s: %s: %s", p.Feature, p.Cause, p.Message)
 		if err != nil {
 			warning = fmt.Errorf("%w: %w", warning, err)
+		}
+		if slices.Contains(incidentCauses, p.Cause) {
+			warning = incident{warning}
 		}
 		send(lock.Degraded{Err: warning})
 	}
