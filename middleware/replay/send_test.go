@@ -201,6 +201,7 @@ func TestSomeHeadersAreNotReplayed(t *testing.T) {
 		h.Set("X-Kept", "yes")
 		h.Set("Connection", "X-Mine")
 		h.Set("X-Mine", "1")
+		h.Set(http.TrailerPrefix+"Set-Cookie", "early=trailer")
 		fmt.Fprint(w, "body")
 		_ = http.NewResponseController(w).Flush() // Without a flush, the response has a Content-Length and no trailer.
 		h.Set(http.TrailerPrefix+"Set-Cookie", "c=d")

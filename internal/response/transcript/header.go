@@ -188,9 +188,9 @@ var momentary = map[string]bool{
 	"Proxy-Authentication-Info": true, "Date": true, "Content-Length": true, "Alt-Svc": true,
 }
 
-// Momentary reports whether a header is valid only for one response, client or moment.
+// Momentary reports whether a header or a trailer is valid only for one response, client or moment.
 func Momentary(name string) bool {
-	name = http.CanonicalHeaderKey(name)
+	name = http.CanonicalHeaderKey(strings.TrimPrefix(name, http.TrailerPrefix))
 	isRateLimit := strings.Contains(name, "Ratelimit") || strings.Contains(name, "Rate-Limit")
 	return momentary[name] || OfConnection(name) || isRateLimit || strings.HasPrefix(name, "Access-Control-")
 }
