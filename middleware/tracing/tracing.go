@@ -63,7 +63,7 @@ func recordWait(ctx context.Context, d *telemetry.Details, e lock.Event) {
 	acquired, ok := e.(lock.Acquired)
 	span.SetAttributes(attribute.Bool("reqlock.acquired", ok), attribute.Bool("reqlock.fallback", acquired.Fallback))
 	if d.Outcome(e) == string(middleware.Unavailable) {
-		span.SetStatus(codes.Error, "backend unavailable")
+		fail(span, "unavailable", "backend unavailable")
 	}
 	span.End(trace.WithTimestamp(d.WaitStart.Add(d.Wait)))
 }
@@ -72,7 +72,7 @@ func recordSlotWait(ctx context.Context, e lock.SlotWaited) {
 	span := startSpan(ctx, "reqlock.slot_wait", time.Now().Add(-e.Wait))
 	span.SetAttributes(attribute.String("reqlock.pool", e.Pool), attribute.Bool("reqlock.acquired", e.Err == nil))
 	if errors.Is(e.Err, lock.ErrUnavailable) {
-		span.SetStatus(codes.Error, "backend unavailable")
+		fail(span, "unavailable", "backend unavailable")
 	}
 	span.End()
 }
@@ -82,11 +82,16 @@ func recordHold(ctx context.Context, d *telemetry.Details, e lock.Released) {
 	span.SetAttributes(attribute.Int64("reqlock.fence", int64(e.Fence)))
 	switch {
 	case errors.Is(e.Err, lock.ErrLost):
-		span.SetStatus(codes.Error, "lease lost")
+		fail(span, "lost", "lease lost")
 	case e.Err != nil:
-		span.SetStatus(codes.Error, "release failed")
+		fail(span, "release_failed", "release failed")
 	}
 	span.End()
+}
+
+func fail(span trace.Span, errorType, description string) {
+	span.SetAttributes(attribute.String("error.type", errorType))
+	span.SetStatus(codes.Error, description)
 }
 
 func startSpan(ctx context.Context, name string, start time.Time) trace.Span {

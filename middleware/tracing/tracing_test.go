@@ -54,9 +54,9 @@ func TestSpansUnderTheRequest(t *testing.T) {
 	type span struct {
 		name       string
 		start, end float64 // seconds since the request began
-		status     codes.Code
+		errorType  string
 	}
-	wait, hold := span{"reqlock.wait", 0, 1, codes.Unset}, span{"reqlock.hold", 1, 3, codes.Unset}
+	wait, hold := span{"reqlock.wait", 0, 1, ""}, span{"reqlock.hold", 1, 3, ""}
 	noWait := middleware.WithWait(0)
 	for name, tt := range map[string]struct {
 		locks   slowLocker
@@ -67,8 +67,9 @@ func TestSpansUnderTheRequest(t *testing.T) {
 		"served":  {slowLocker{}, noWait, "served", []span{wait, hold}},
 		"leader":  {slowLocker{}, middleware.WithJoin(join.New(nil)), "served", []span{wait, hold}},
 		"busy":    {slowLocker{acquireErr: lock.ErrBusy}, noWait, "busy", []span{wait}},
-		"outage":  {slowLocker{acquireErr: lock.ErrUnavailable}, noWait, "unavailable", []span{{"reqlock.wait", 0, 1, codes.Error}}},
-		"expired": {slowLocker{releaseErr: lock.ErrExpired}, noWait, "served", []span{wait, {"reqlock.hold", 1, 3, codes.Error}}},
+		"outage":  {slowLocker{acquireErr: lock.ErrUnavailable}, noWait, "unavailable", []span{{"reqlock.wait", 0, 1, "unavailable"}}},
+		"expired": {slowLocker{releaseErr: lock.ErrExpired}, noWait, "served", []span{wait, {"reqlock.hold", 1, 3, "lost"}}},
+		"release": {slowLocker{releaseErr: lock.ErrUnavailable}, noWait, "served", []span{wait, {"reqlock.hold", 1, 3, "release_failed"}}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -80,7 +81,10 @@ func TestSpansUnderTheRequest(t *testing.T) {
 
 				var got []span
 				for _, s := range recorder.Ended() {
-					got = append(got, span{s.Name(), s.StartTime().Sub(began).Seconds(), s.EndTime().Sub(began).Seconds(), s.Status().Code})
+					attributes := attribute.NewSet(s.Attributes()...)
+					errorType, failed := attributes.Value("error.type")
+					got = append(got, span{s.Name(), s.StartTime().Sub(began).Seconds(), s.EndTime().Sub(began).Seconds(), errorType.AsString()})
+					assert.Equal(t, failed, s.Status().Code == codes.Error)
 					assert.Equal(t, parent.SpanContext(), s.Parent())
 					assert.Contains(t, s.Attributes(), attribute.String("reqlock.route", "pay"))
 				}
