@@ -6,5 +6,6 @@
 // Each TestHazard function shows one hazard of a plain redsync mutex, and checks
 // that redislock avoids it. Package redsynclock covers the same situations in
 // its own tests. If a test fails with a new version of redsync or go-redis,
-// update docs/reference/comparison.md. The slow tests need the build tag soak.
+// update docs/reference/comparison.md. Only the soak tier runs this module, and
+// the slow tests need its build tag.
 package peers

@@ -44,6 +44,9 @@ func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 		assert.Empty(t, sim.run(t, currentPods(t)))
 	})
 	for version, commit := range releasesWithClient {
+		if !releasetest.InTier(commit) {
+			continue
+		}
 		t.Run("pods of "+version, func(t *testing.T) {
 			parallel(t)
 			sim := simulation{ClientFile: client, Users: 24, FaultKinds: allFaults, HangAfter: 60_000}
@@ -54,6 +57,9 @@ func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 
 func TestReleasedBrowserClientsWorkWithCurrentPods(t *testing.T) {
 	for version, faults := range map[string][]any{"0.4.0": {"cut"}, "0.5.0": allFaults, "0.6.0": allFaults, "0.7.0": allFaults} {
+		if !releasetest.InTier(releasesWithClient[version]) {
+			continue
+		}
 		t.Run(version, func(t *testing.T) {
 			parallel(t)
 			sim := simulation{ClientFile: releasedClient(t, version), Users: 12, FaultKinds: faults, HangAfter: 60_000}

@@ -78,11 +78,14 @@ var scenarios = []struct {
 	{"named Stop", fourth, redisLockers, testNamedStop},
 }
 
-// TestRollingUpgrade runs a pod of each release together with a current pod.
+// TestRollingUpgrade runs a pod of each release of the tier together with a current pod.
 func TestRollingUpgrade(t *testing.T) {
 	current, err := os.Executable()
 	require.NoError(t, err)
 	for i, release := range releases {
+		if !releasetest.InTier(release.commit) {
+			continue
+		}
 		t.Run(release.commit[:7], func(t *testing.T) {
 			old := releasetest.Build(t, release.commit, release.sources...)
 			for _, setup := range release.setups {

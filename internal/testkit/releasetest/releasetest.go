@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -23,6 +24,13 @@ const (
 	Sixth   = "b0745caca48bf6368329cf620dfbb0a499e12d9d"
 	Seventh = "04508a70f619e4adc2f41844cc68ed09a91eca3e"
 )
+
+// InTier reports whether the current tier runs the release. The full tier runs the latest release,
+// and those that added a stored format. The soak tier runs all releases.
+func InTier(commit string) bool {
+	const latest = Seventh
+	return testkit.Soak || slices.Contains([]string{First, Second, Third, Fourth, latest}, commit)
+}
 
 // Build compiles the files of a main package against a commit, and returns the binary.
 func Build(t testing.TB, commit string, files ...string) string {
