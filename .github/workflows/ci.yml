@@ -19,8 +19,8 @@ jobs:
     container:
       # scripts/test installs its servers from Debian's packages.
       image: golang:1.26-bookworm
-      # The tests keep their files in /dev/shm, and need an init process to reap killed servers.
-      options: --init --shm-size=5g
+      # The tests run their binaries from /dev/shm, and need an init process to reap killed servers.
+      options: --init --tmpfs /dev/shm:rw,exec,size=5g
     steps:
       - uses: actions/checkout@v5
         with:
@@ -32,3 +32,21 @@ jobs:
       - name: Trust the checkout, which belongs to another user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
+
+  default:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        go: ["1.25", "1"] # the oldest supported Go, and the newest release
+    container:
+      image: golang:${{ matrix.go }}-bookworm
+      options: --init --tmpfs /dev/shm:rw,exec,size=5g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Trust the checkout, which belongs to another user
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: ./scripts/test

@@ -1,0 +1,34 @@
+name: Soak
+
+# These tests also detect a new version of Go, gin or go-redis that changes a private field.
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  soak:
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [tests, chaos, bench, fuzz, newest, repeat] # soak_parts in scripts/test
+    container:
+      # ci.yml explains these settings.
+      image: golang:1.26-bookworm
+      options: --init --tmpfs /dev/shm:rw,exec,size=5g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 22
+      - name: Trust the checkout, which belongs to another user
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: ./scripts/test soak ${{ matrix.part }}
