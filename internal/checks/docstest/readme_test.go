@@ -30,16 +30,3 @@ func _(router *gin.Engine, locks lock.Locker, authenticate, pay gin.HandlerFunc)
 	router.POST("/orders/:order/pay", authenticate, ginlock.Wrap(guard), pay)
 	return nil
 }
-
-func _(router *gin.Engine, locks lock.Locker, authenticate, answer gin.HandlerFunc) error {
-	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
-	guard, err := preset.Chat(locks, preset.ChatConfig{User: ginlock.Value("user"), Session: chat})
-	if err != nil {
-		return err
-	}
-	chats := router.Group("/chats/:chat", authenticate) // authenticate calls c.Set("user", id)
-	chats.POST("/messages", ginlock.Wrap(guard), answer)
-	chats.GET("/stream", ginlock.Resume(guard))
-	chats.POST("/stop", ginlock.Stop(guard))
-	return nil
-}
