@@ -6,6 +6,7 @@ import (
 	"runtime"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -243,13 +244,17 @@ func TestNewRequestDoesNotJoinAnInterruptedHandler(t *testing.T) {
 
 // recovery records panics, and responds with 500 if the response has not started.
 type recovery struct {
-	begun  bool // whether the response starts before the panic
+	begun   bool         // whether the response starts before the panic
+	running atomic.Int32 // number of requests that have not left the middleware
+
 	mu     sync.Mutex
 	caught map[string]any // by User-Agent
 }
 
 func (c *recovery) around(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		c.running.Add(1)
+		defer c.running.Add(-1)
 		defer func() {
 			p := recover()
 			if p == nil {
@@ -313,6 +318,8 @@ func TestHandlerPanicFailsFollowers(t *testing.T) {
 				}
 				s.awaitViewers(0)
 				s.requireServes()
+				// The guard aborts a response before the panic reaches the outer middleware.
+				require.Eventually(t, func() bool { return recovery.running.Load() == 0 }, patience, time.Millisecond)
 				recovery.mu.Lock()
 				defer recovery.mu.Unlock()
 				assert.Equal(t, tt.caught, recovery.caught)
