@@ -251,6 +251,15 @@ func TestBodyMemoryBoundsEveryReader(t *testing.T) {
 	})
 }
 
+func TestDecompressedBodyIsFreedBeforeTheHandlerRuns(t *testing.T) {
+	const size = 2 << 20
+	g, body := bodyKeyGuard(t, middleware.WithBodyMemory(2*size)), photoChat(size)
+	w := recordResponse(g, postGzip(body), func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, recordResponse(g, postText(body), nothing).Code)
+	})
+	assert.Equal(t, "200", w.Body.String(), "the status of a concurrent request")
+}
+
 func TestLargeBodyIsFreedWhenTheHandlerHasReadIt(t *testing.T) {
 	streamed := photoChat(2 << 20)
 	for name, body := range map[string]string{"with stream_options": streamed, "unchanged": strings.Replace(streamed, "true", "null", 1)} {

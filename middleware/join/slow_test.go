@@ -204,6 +204,25 @@ func TestAbortedLeaderDoesNotKeepTheHandlerRunning(t *testing.T) {
 	})
 }
 
+// A request that arrives after the start of the response was discarded is not a client of that response.
+func TestLateRequestDoesNotKeepTheHandlerRunning(t *testing.T) {
+	s := serve(t, setup{sharer: []join.Option{join.WithKept(kept)}})
+	leader, c := s.lead(s.get("leader"))
+	for n := range 4 * kept / piece {
+		c.write(text(n))
+		leader.reads(text(n))
+	}
+	late := s.send(s.get("late"))
+	s.awaitWaiters(1)
+	leader.disconnect()
+	s.await(c.r.Context().Done(), "the end of the handler's context")
+	c.end()
+	own := s.next()
+	own.write("own")
+	own.end()
+	assert.Equal(t, "own", late.whole())
+}
+
 // The clients read at about the same speed, and only a small part of the response is kept.
 func TestEquallyFastClientsGetAllOfALongResponse(t *testing.T) {
 	const size, clients = 32 << 20, 8

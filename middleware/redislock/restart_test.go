@@ -137,3 +137,12 @@ func TestRoundedUptimeDoesNotShortenTheGracePeriod(t *testing.T) {
 		requireGraceLeft(t, l, lock.Options{TTL: time.Hour}, time.Hour)
 	})
 }
+
+func TestGracePeriodIsTheLongestTTLSoFar(t *testing.T) {
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		release(t, acquire(t, l, "long", lock.Options{TTL: time.Hour}))
+		f.restart()
+		requireGraceLeft(t, l, lock.Options{TTL: time.Second}, time.Hour)
+	})
+}

@@ -35,3 +35,23 @@ func TestClosedConnectionsWithoutASocketFailOnlyOneCommand(t *testing.T) {
 		assert.NoError(t, client.Ping(t.Context()).Err())
 	})
 }
+
+func TestDropAllKeepsNewConnectionsShortlyAfterADrop(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		endpoint := redisconn.FromOptions(link.Options(), redisconn.DefaultTimeout, redis.NewClient)
+		defer endpoint.Close()
+		require.NoError(t, endpoint.NewClient(1).Ping(t.Context()).Err())
+		endpoint.DropAll()
+		require.EqualValues(t, 1, endpoint.ClosedCount())
+
+		require.NoError(t, endpoint.NewClient(1).Ping(t.Context()).Err())
+		time.Sleep(99 * time.Millisecond)
+		endpoint.DropAll()
+		assert.EqualValues(t, 1, endpoint.ClosedCount())
+
+		time.Sleep(time.Millisecond)
+		endpoint.DropAll()
+		assert.EqualValues(t, 2, endpoint.ClosedCount())
+	})
+}

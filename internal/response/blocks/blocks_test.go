@@ -56,6 +56,9 @@ func FuzzParse(f *testing.F) {
 	f.Add(string(b.Blocks()[0].Compress().Append(nil)))
 	f.Add("\x02\x01\x02\x03hi") // a flush point after the end
 	f.Add("\x03\x00\x02hi")     // no Zstandard frame
+	f.Add("\x02\x01\x02\x80hi") // an incomplete flush point
+	// A flush point with more than 64 bits.
+	f.Add("\x02\x0b\x02" + strings.Repeat("\xff", 11) + "hi")
 	f.Fuzz(func(t *testing.T, stored string) {
 		block, _, err := blocks.Parse(stored)
 		size := 0

@@ -71,6 +71,15 @@ func TestOversizedRecordRemovesOnlyItsOwnClaim(t *testing.T) {
 	require.Equal(t, s.all[idOf(1)].size(), s.bytes)
 }
 
+// A record can expire between the start of a repair and its Reclaim.
+func TestReclaimOfAMissingRecordStoresTheClaim(t *testing.T) {
+	s := newStore(10, 2000)
+	found, err := s.Reclaim(t.Context(), idOf(1), records.Claim{Fence: 1, Data: "failed", Keep: time.Minute})
+	require.NoError(t, err)
+	require.Nil(t, found)
+	require.True(t, s.has(t, 1))
+}
+
 // A client can choose a long key.
 func TestKeysCountTowardsTheByteLimit(t *testing.T) {
 	s := newStore(1000, 1<<20)
