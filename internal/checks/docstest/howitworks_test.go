@@ -28,8 +28,8 @@ var rowChecks = map[string]func(t *testing.T, s comparedService, cell string){
 	"Key":                        checkKey,
 	"Duplicates have the same":   checkDuplicates,
 	"Concurrent duplicate":       checkConcurrentDuplicate,
-	"Wait, then 429":             checkWait,
-	"Longest run, then 504":      checkLongestRun,
+	"Longest wait before 429":    checkWait,
+	"Longest run before 504":     checkLongestRun,
 	"Response is kept":           checkRetention,
 	"Handler after a disconnect": checkDisconnect,
 	"Retry after 400":            checkRetryAfter(respondWith(http.StatusBadRequest)),
@@ -46,14 +46,22 @@ func TestComparisonOfGuardsIsTrue(t *testing.T) {
 		check := rowChecks[row[0]]
 		require.NotNil(t, check, "no check for the row %q", row[0])
 		for i := 1; i < len(header); i++ {
-			// PostgreSQL cannot run on the fake clock. The tests of pglock cover this column.
 			if header[i] == "Transactional Payments" {
+				checkTransactional(t, row[i], row[slices.Index(header, "Payments")])
 				continue
 			}
 			t.Run(row[0]+"/"+header[i], func(t *testing.T) {
 				bubble.Test(t, func(t *testing.T) { check(t, newComparedService(t, header[i]), row[i]) })
 			})
 		}
+	}
+}
+
+// PostgreSQL cannot run on the fake clock. The tests of pglock cover the cells that depend on a
+// commit, and the other cells must agree with those of Payments.
+func checkTransactional(t *testing.T, cell, payments string) {
+	if !strings.HasSuffix(cell, "unless committed") {
+		assert.Contains(t, []string{payments, "as Payments"}, cell)
 	}
 }
 

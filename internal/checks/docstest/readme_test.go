@@ -23,7 +23,8 @@ func guardNetHTTPRoute(mux *http.ServeMux, locks lock.Locker, payHandler http.Ha
 
 func _(router *gin.Engine, locks lock.Locker, authenticate, pay gin.HandlerFunc) error {
 	order := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
-	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: ginlock.Value("user"), Resource: order})
+	config := preset.PaymentsConfig{User: ginlock.Value("user"), Resource: order}
+	guard, err := preset.Payments(locks, config)
 	if err != nil {
 		return err
 	}
