@@ -128,18 +128,18 @@ func withTap(onWrite func(packet []byte) (loseReply bool)) zklock.Option {
 // namesEntry reports whether a request concerns an entry of the key "key".
 func namesEntry(packet []byte) bool { return bytes.Contains(packet, []byte("/locks/key/")) }
 
-// With the long root, 52 entries have just under 512 KiB of paths.
+// With the long root, each path has about 2 KiB.
 func largeSessionWarns(t *testing.T, s *site) {
-	s.root += strings.Repeat("r", 9_950)
+	s.root += strings.Repeat("r", 1_950)
 	l := s.proxied()
-	for range 60 {
+	for range 30 {
 		release(t, hold(t, l, "released"))
 	}
-	for i := range 52 {
+	for i := range 240 {
 		defer release(t, hold(t, l, strconv.Itoa(i)))
 	}
 	require.Empty(t, guardtest.Of[lock.Degraded](&s.events))
-	for i := range 3 {
+	for i := range 30 {
 		defer release(t, hold(t, l, "more"+strconv.Itoa(i)))
 	}
 	warnings := guardtest.Of[lock.Degraded](&s.events)
