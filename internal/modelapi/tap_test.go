@@ -281,20 +281,23 @@ func TestRelayForwardsEachEventWhenItEnds(t *testing.T) {
 func TestOnFinalRunsBeforeTheClientGetsTheFinalEvent(t *testing.T) {
 	event := func(data string) string { return "data: " + data + "\n\n" }
 	secondChoice := strings.NewReplacer(`"index":0`, `"index":1`).Replace
-	for name, tt := range map[string]struct{ before, final, after string }{
-		"end marker":    {hi, done, ""},
-		"error":         {hi, event(`{"error":{"message":"overloaded"}}`), ""},
-		"finish reason": {hi, stop, used + done},
-		"two choices":   {hi + secondChoice(hi) + stop, secondChoice(stop), done},
+	for name, tt := range map[string]struct{ contentType, before, final, after string }{
+		"end marker":    {eventStream, hi, done, ""},
+		"error":         {eventStream, hi, event(`{"error":{"message":"overloaded"}}`), ""},
+		"finish reason": {eventStream, hi, stop, used + done},
+		"two choices":   {eventStream, hi + secondChoice(hi) + stop, secondChoice(stop), done},
 		"Gemini has no end marker": {
-			event(`{"candidates":[{"content":{"parts":[{"text":"Hi"}]}}]}`), event(`{"candidates":[{"finishReason":"STOP"}]}`), "",
+			eventStream, event(`{"candidates":[{"content":{"parts":[{"text":"Hi"}]}}]}`), event(`{"candidates":[{"finishReason":"STOP"}]}`), "",
+		},
+		"JSON lines of Ollama": {
+			"application/x-ndjson", `{"model":"m","response":"Hi","done":false}` + "\n", `{"model":"m","response":"","done":true}` + "\n", "",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var received []string
 			c := newClient()
 			w := new(modelapi.Tap).OnFinal(c, func() { received = append(received, c.body.String()) })
-			w.Header().Set("Content-Type", "text/event-stream")
+			w.Header().Set("Content-Type", tt.contentType)
 			for _, part := range []string{tt.before, tt.final, tt.after} {
 				write(t, w, part)
 			}
