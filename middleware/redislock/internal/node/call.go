@@ -35,9 +35,9 @@ const (
 	OpCheckQuota
 	OpSettle
 	OpRenewReservation
-	OpAppendLog
+	OpPeriodicLog // appends and checks for Stops that share a tick
+	OpAwaitedLog  // the same commands if they delay a request
 	OpReadLog
-	OpAwaitedLog // a call for a log or a Stop that delays a request
 	OpSyncSlots
 	opPatient // see SendPatiently
 	numOps

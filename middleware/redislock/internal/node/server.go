@@ -31,8 +31,8 @@ const (
 	// server's work for all concurrent round trips well below the timeout.
 	maxRecordBatch, maxQuotaBatch = 8, 32
 
-	// Package resume uses logConns connections each for periodic appends, for reads, and for the
-	// calls that delay a request. The appends of all streams arrive at once, and fill their queue.
+	// Package resume uses logConns connections each for periodic calls, for calls that delay a
+	// request, and for reads. The periodic calls of all streams arrive at once, and fill their queue.
 	// Small batches keep busy streams from delaying the commands of locks.
 	logConns, maxLogBatch, maxLaggingLogBatch = 2, 16, 256
 
@@ -102,7 +102,7 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	addBatcher(quota, limit, maxQuotaBatch, OpReserve, OpCheckQuota)
 	addBatcher(quota, limit, maxQuotaBatch, OpSettle, OpRenewReservation)
 	logs := e.WithHooks(e.NewClient(3 * logConns))
-	for _, op := range []Op{OpAppendLog, OpReadLog, OpAwaitedLog} {
+	for _, op := range []Op{OpPeriodicLog, OpAwaitedLog, OpReadLog} {
 		addBatcher(logs, logConns, maxLogBatch, op)
 		srv.batchers[op].laggingSize = maxLaggingLogBatch
 	}

@@ -51,12 +51,12 @@ func (s logStore) do(ctx context.Context, op node.Op, key string, build node.Bui
 
 func (s logStore) maxWait() time.Duration { return max(maxQueueWait, s.router.Env.Timeouts.Call) }
 
-// awaitedOr returns op for a periodic call. A call that delays a request has a queue of its own.
-func awaitedOr(op node.Op, awaited bool) node.Op {
+// opFor keeps a call that delays a request out of the queue of the periodic calls.
+func opFor(awaited bool) node.Op {
 	if awaited {
 		return node.OpAwaitedLog
 	}
-	return op
+	return node.OpPeriodicLog
 }
 
 func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (read bool, err error) {
@@ -68,7 +68,7 @@ func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (rea
 	for _, data := range u.Entries {
 		args = append(args, data)
 	}
-	op := awaitedOr(node.OpAppendLog, u.Open || u.Running == 0)
+	op := opFor(u.Open || u.Running == 0)
 	c := &node.Call{Op: op, Key: stream, Build: func(*node.Call) wire.Command { return appendScript.Command(args...) }}
 	err = s.router.Renew(ctx, s.maxWait(), u.Until, c, func(error) bool { return !u.Until.IsZero() })
 	if c.Reply == int64(-1) {
@@ -78,7 +78,7 @@ func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (rea
 }
 
 func (s logStore) Latest(ctx context.Context, owner runs.Owner) (run string, err error) {
-	return s.get(ctx, node.OpAwaitedLog, s.latestKey(owner))
+	return s.get(ctx, node.OpReadLog, s.latestKey(owner))
 }
 
 func (s logStore) get(ctx context.Context, op node.Op, key string) (string, error) {
@@ -146,7 +146,7 @@ func (s logStore) Stop(ctx context.Context, id runs.MessageID, keep time.Duratio
 
 func (s logStore) Stopped(ctx context.Context, id runs.MessageID, awaited bool) (bool, error) {
 	key, _ := s.stopKeys(id)
-	stops, err := s.get(ctx, awaitedOr(node.OpReadLog, awaited), key)
+	stops, err := s.get(ctx, opFor(awaited), key)
 	return strings.Contains(stops, id.Name+" "), err
 }
 
@@ -168,7 +168,7 @@ type holding struct {
 func (h *holding) Renew() (notified bool, err error) {
 	stops, holder := h.store.stopKeys(h.id)
 	first := h.inbox == nil
-	c, err := h.store.do(context.Background(), awaitedOr(node.OpAppendLog, first), stops, func(c *node.Call) wire.Command {
+	c, err := h.store.do(context.Background(), opFor(first), stops, func(c *node.Call) wire.Command {
 		if h.inbox != c.Server.Inbox {
 			h.inbox.Unregister(h.token)
 			h.inbox = c.Server.Inbox
