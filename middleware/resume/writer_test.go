@@ -32,7 +32,7 @@ func TestEventsGetIDs(t *testing.T) {
 	for _, tt := range []struct{ name, written, want string }{
 		{"data", "data: a\n\nevent: e\ndata\n\n", "data: a\nid: R:1\n\nevent: e\ndata\nid: R:2\n\n"},
 		{"own ID", "data: a\nid: 7\n\ndata: id: b\n\n", "data: a\nid: 7\n\ndata: id: b\nid: R:2\n\n"},
-		{"empty ID", "id: \ndata: a\n\nevent: ping\nid\n\n", "id: \ndata: a\nid: R:1\n\nevent: ping\nid\nid: R:2\n\n"},
+		{"empty ID", "id: \ndata: a\n\nid\n\ndata: b\n\n", "id: \ndata: a\nid: R:1\n\nid\n\ndata: b\nid: R:3\n\n"},
 		{"no data", "retry: 5\n\n: ping\n\n\n", "retry: 5\n\n: ping\n"},
 		{"CRLF", "data: a\r\n\r\n: b\r\n\r\n", "data: a\r\nid: R:1\n\r\n: b\r\n"},
 		{"CR", "event: e\rdata: a\r\r", "event: e\rdata: a\rid: R:1\n\r\n"},
