@@ -40,7 +40,7 @@ func insideGuard(c *gin.Context) bool {
 	}
 	outer, ok := ctx.Value(handlersKey{c}).(*handlers)
 	chain, index, _ := position(c)
-	return !ok || !knownGin || !outer.restartedAt(chain, index)
+	return !ok || !outer.restartedAt(chain, index)
 }
 
 // endAbort must be deferred. w is the writer from before the later handlers.

@@ -81,7 +81,7 @@ func (h *handlers) forwarded(outer *handlers) bool {
 // restartedAt reports whether a handler inside the guard can have reached the position only
 // through router.HandleContext.
 func (h *handlers) restartedAt(chain uintptr, index int) bool {
-	return chain != h.chain || index <= h.index
+	return knownGin && (chain != h.chain || index <= h.index)
 }
 
 // endForward must be deferred. It passes the header through all guards, because HandleContext
