@@ -15,10 +15,13 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 // The handlers of one key never overlap and their fences always rise, even if the primary's clock
@@ -329,6 +332,27 @@ func TestPrimaryAndFallbackAreAlwaysReleased(t *testing.T) {
 			})
 		}
 	}
+}
+
+// If an outage delays a record, the primary's lease stays held until the record is written. The
+// fallback's lease must be released earlier, because the next requests need it.
+func TestFallbackIsReleasedWhileARecordIsPending(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		defer link.Resume()
+		locks, mem := sitetest.OpenLinkedLocks(t, link), memlock.New()
+		g := newGuard(t, locks, middleware.WithFallback(mem),
+			middleware.WithReplay(replay.New(locks, time.Minute)), middleware.WithObserver(new(guardtest.Events).Observe))
+		recorded := post(nil)
+		recorded.Header.Set("X-User-ID", "u1")
+		recorded.Header.Set("Idempotency-Key", "k")
+		resp := recordResponse(g, recorded, func(w http.ResponseWriter, _ *http.Request) {
+			link.Silence()
+			w.WriteHeader(http.StatusCreated)
+		})
+		require.Equal(t, http.StatusCreated, resp.Code)
+		requireFree(t, mem)
+	})
 }
 
 func TestMaxHoldAppliesUnderTheFallback(t *testing.T) {
