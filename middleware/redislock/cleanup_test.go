@@ -66,6 +66,20 @@ func TestDelayedAcquireAfterABusyReplyLeavesNoLock(t *testing.T) {
 }
 
 // The repeated release finds no lock, but must not report that the lease has expired.
+// The repeated script finds the lock of the first attempt, and must not report the key as held.
+func TestAcquireIsRepeatedAfterALostReply(t *testing.T) {
+	t.Parallel()
+	b := startBackend(t)
+	l := openWarm(t, b)
+	var lease lock.Lease
+	loseReply(t, b, func() (err error) {
+		lease, err = l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
+		return err
+	})
+	release(t, lease)
+	require.Empty(t, b.Keys("*:lock"))
+}
+
 func TestReleaseWithALostReplySucceeds(t *testing.T) {
 	t.Parallel()
 	b := startBackend(t)
@@ -348,5 +362,24 @@ func TestCloseRemovesWaitersFromTheQueue(t *testing.T) {
 		}
 		release(t, lease)
 		release(t, requireGranted(t, next, soon))
+	}
+}
+
+// The deadline passes while the command is in transit. The command still reaches Redis afterwards.
+func TestAcquirePastItsDeadlineLeavesNoLock(t *testing.T) {
+	for _, wait := range []time.Duration{0, longTTL} {
+		runInBubble(t, fmt.Sprint("wait=", wait), func(t *testing.T, f *fake) {
+			l := f.open()
+			f.silence()
+			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+			defer cancel()
+			start := time.Now()
+			_, err := l.Acquire(ctx, "key", lock.Options{TTL: longTTL, Wait: wait})
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+			assert.Less(t, time.Since(start), time.Second)
+			f.heal()
+			f.requireUnlocked("key")
+			require.True(t, slices.ContainsFunc(f.takeScripts(), isAcquire), "the command did not reach Redis")
+		})
 	}
 }
