@@ -127,7 +127,10 @@ func Pattern(r *http.Request) (string, error) {
 //
 //	mux.Handle("POST /sessions/{session}/messages", guard(chat)) // and not guard(mux)
 //
-// The value is unescaped, also under chi and echo. PathValue panics if the name is empty.
+// The value is unescaped, also under chi and echo. The exception is a gin engine with UseRawPath
+// on and UnescapePathValues off. Its values stay escaped, so "%2F" and "%2f" are two keys.
+//
+// PathValue panics if the name is empty.
 func PathValue(name string) Func {
 	mustName("PathValue", name)
 	return func(r *http.Request) (string, error) {

@@ -85,9 +85,12 @@
 //
 // # Outages
 //
-// If the Locker is unavailable, requests get 503 and never 429. A 503 does not always mean an
-// outage: the guard also sends it for a lost lease, when the process is overloaded, and when
-// concurrent requests have filled [WithBodyMemory] or [WithResponseMemory].
+// If the Locker is unavailable, requests get 503. A request behind a holder in its own process
+// can still get 429, until the Locker has detected the outage.
+//
+// A 503 does not always mean an outage: the guard also sends it for a lost lease, when the
+// process is overloaded, and when concurrent requests have filled [WithBodyMemory] or
+// [WithResponseMemory].
 //
 // [WithFallback] keeps requests running during an outage. Handlers in different processes can
 // then overlap, also shortly before and after the outage, unless the processes share the

@@ -28,8 +28,9 @@ const (
 //   - After ctx is cancelled, Acquire returns within that bound and leaves no lease or
 //     queue entry behind.
 //   - An Acquire without Wait neither joins a queue nor overtakes one.
-//   - A backend failure or a lost reply is ErrUnavailable and never ErrBusy, also for
-//     queued callers.
+//   - A backend failure or a lost reply is ErrUnavailable and not ErrBusy, also for
+//     queued callers. A caller behind a holder in its own process can still get ErrBusy,
+//     until the Locker has detected the failure.
 //   - A lost lease is never acquired again silently.
 type Locker interface {
 	// Acquire waits up to Options.Wait for the key and returns a lease.

@@ -24,16 +24,23 @@ var (
 )
 
 // Do calls f, unless a call with the same id has succeeded. In that case Do returns the stored
-// result, and replayed is true. The result is stored as JSON of up to 1 MiB.
+// result, and replayed is true.
 //
 // f runs on the caller's goroutine. Its context is cancelled when ctx is cancelled or the lease is
 // lost. If f returns an error, Do returns that error, and the next call runs f again. If f panics,
 // calls [MarkUnknown] or fails after the lease was lost, the outcome is unknown; see [WithRepeatable].
 //
 // Other errors match [ErrInProgress], [ErrOutcomeUnknown], [lock.ErrUnavailable] during an outage or
-// overload, [lock.ErrBusy] if a transaction has locked the record, or the cause of ctx. If a result
-// cannot be encoded or decoded, each call returns an error, and f does not run again. If the store
+// overload, [lock.ErrBusy] if a transaction has locked the record, or the cause of ctx. If the store
 // fails after f has succeeded, Do returns the result and stores it in the background.
+//
+// The result is stored as JSON of up to 1 MiB. If it cannot be encoded, every call returns an error.
+// If it can be encoded but not decoded, such as a []error, the first call succeeds and later calls
+// return an error. In both cases f does not run again. A number inside an any is replayed as a
+// float64, which rounds integers above 1<<53.
+//
+// Close the Locker only after Do has returned. Otherwise the result can be lost, and the outcome
+// is then unknown.
 func Do[T any](ctx context.Context, r *Runner, id string, f func(context.Context) (T, error)) (v T, replayed bool, err error) {
 	recordID, err := r.recordID(id)
 	if err != nil {

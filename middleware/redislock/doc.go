@@ -17,9 +17,10 @@
 // has a higher fence than all earlier leases of its key. Two holders can overlap if
 // Redis loses data or a clock jumps: see [Guarantees].
 //
-// While Redis is down, Acquire returns [lock.ErrUnavailable], never [lock.ErrBusy]. After
-// a restart of Redis, no free key is granted for a grace period: see [WithRestartGrace]
-// and [Outages].
+// While Redis is down, Acquire returns [lock.ErrUnavailable]. A caller behind a holder in
+// its own process can still get [lock.ErrBusy], until the Locker has detected the outage.
+// After a restart of Redis, no free key is granted for a grace period: see
+// [WithRestartGrace] and [Outages].
 //
 // The server must be Redis 6.2 or later, or Valkey, and must not evict keys. All
 // processes must use the same TTL for a key. [Redis set-up] has the details.
