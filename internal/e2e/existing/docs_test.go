@@ -11,8 +11,10 @@ import (
 	"time"
 
 	"connectrpc.com/connect"
+	"github.com/alexedwards/scs/v2"
 	"github.com/gin-gonic/gin"
 	"github.com/gorilla/mux"
+	"github.com/gorilla/sessions"
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
@@ -25,8 +27,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// This file holds the recipes that docs/guides/migration.md shows, and those for gorilla/mux and
-// ConnectRPC in docs/reference/routers.md.
+// This file holds the recipes that docs/guides/migration.md shows, and those for sessions,
+// gorilla/mux and ConnectRPC in docs/reference/routers.md.
 
 type customer struct{ ID string }
 
@@ -98,6 +100,24 @@ func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer g
 	guard := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user))
 	router.POST("/chats/:chat/messages", guard, answer)
 	return nil
+}
+
+func loadInsideTheGuard(store sessions.Store, edit func(http.ResponseWriter, *http.Request, *sessions.Session)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		session, err := store.New(r, "session") // store.Get returns the copy from before the wait.
+		if err != nil || session.IsNew {
+			http.Error(w, "please log in", http.StatusUnauthorized)
+			return
+		}
+		edit(w, r, session)
+	}
+}
+
+func guardSessions(locks lock.Locker, manager *scs.SessionManager, routes http.Handler) http.Handler {
+	key := keyfuncs.Join(keyfuncs.Const("session"), keyfuncs.Cookie("session"))
+	noSession := func(r *http.Request) bool { return len(r.CookiesNamed("session")) == 0 }
+	guard := httplock.New(locks, key, middleware.WithSkip(noSession))
+	return guard(manager.LoadAndSave(routes))
 }
 
 func addGorillaRoute(router *mux.Router, locks lock.Locker, pay http.Handler) {
