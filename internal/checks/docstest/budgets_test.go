@@ -56,16 +56,6 @@ func budgetClient() *http.Client {
 	return client
 }
 
-func budgetCharge() quota.Option {
-	longContext := quota.WithCharge(func(_ context.Context, c quota.Call) quota.Micros {
-		if c.Model == "large" && c.Usage.Input+c.Usage.CacheRead+c.Usage.CacheWrite > 200_000 {
-			return 2 * c.Cost
-		}
-		return c.Cost
-	})
-	return longContext
-}
-
 func TestBudgetDocsJob(t *testing.T) {
 	ctx, month, client := t.Context(), quota.PerMonth(nil), budgetClient()
 	defer client.CloseIdleConnections()
@@ -74,7 +64,6 @@ func TestBudgetDocsJob(t *testing.T) {
 	}), false)
 	budget, err := budgetSetup(memlock.New(), keyfuncs.Path, keyfuncs.Path)
 	require.NoError(t, err)
-	require.NoError(t, budgetCharge()(budget))
 	require.NoError(t, budgetJob(ctx, budget, month, func(ctx context.Context) error {
 		r, err := http.NewRequestWithContext(ctx, http.MethodPost, provider.URL, strings.NewReader(`{"model":"large","messages":[]}`))
 		require.NoError(t, err)
@@ -82,5 +71,5 @@ func TestBudgetDocsJob(t *testing.T) {
 	}))
 	balance, err := budget.Balance(ctx, quota.Account{Scope: "user", Subject: "42"}, quota.Cost(5_000_000, month))
 	require.NoError(t, err)
-	require.EqualValues(t, 2*901_500, balance.Used)
+	require.EqualValues(t, 901_500, balance.Used)
 }

@@ -24,24 +24,12 @@ import (
 
 // This file holds the code of docs/reference/guard.md, docs/reference/interrupting.md and docs/operation/deployment.md.
 
-var _ = []any{guardTimeouts, guardObserver, interruptOlder, interruptLastEvent}
+var _ = []any{guardTimeouts, interruptOlder, interruptLastEvent}
 
 func guardTimeouts(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
 	guard := httplock.New(locks, key,
 		middleware.WithWait(10*time.Second),
 		middleware.WithMaxHold(2*time.Minute))
-	return guard
-}
-
-func guardObserver(locks lock.Locker, key keyfuncs.Func, countDenial func(string)) func(http.Handler) http.Handler {
-	log := lock.LogTo(nil)
-	observe := func(ctx context.Context, e lock.Event) {
-		if d, ok := e.(lock.Denied); ok {
-			countDenial(d.Reason) // your metric
-		}
-		log(ctx, e)
-	}
-	guard := httplock.New(locks, key, middleware.WithObserver(observe))
 	return guard
 }
 

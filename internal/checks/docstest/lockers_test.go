@@ -16,7 +16,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// This file compiles the redsync code of docs/guides/migration.md.
+// This file compiles the redsync code of docs/guides/migration.md, and compares it with the code that it replaces.
 
 func routeBeforeMigration(router *gin.Engine, rs *redsync.Redsync, pay gin.HandlerFunc) {
 	router.POST("/orders/:order/pay", func(c *gin.Context) {

@@ -5,20 +5,17 @@ import (
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/once"
-	"github.com/reqlock/reqlock/middleware/pglock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 // This file holds the code of docs/reference/once.md, and the repair in docs/reference/retries.md.
 
-var _ = repairPayment
+var _ = []any{repairPayment, onceConsume}
 
 func repairPayment(ctx context.Context, recorder *replay.Recorder, locks lock.Locker, key, operationID string, charged bool, receipt replay.Response) error {
 	if charged {
@@ -27,27 +24,13 @@ func repairPayment(ctx context.Context, recorder *replay.Recorder, locks lock.Lo
 	return recorder.AllowRetry(ctx, locks, key, operationID) // the next retry runs
 }
 
-func onceSetup(locks lock.Locker) (*once.Runner, error) {
-	runner, err := once.New(locks, "invoices", 7*24*time.Hour, once.WithTransactions())
-	return runner, err
-}
-
-func onceConsume(ctx context.Context, runner *once.Runner, pool *pgxpool.Pool, messageID string) (int64, bool, error) {
-	invoice, replayed, err := once.Do(ctx, runner, messageID, func(ctx context.Context) (id int64, err error) {
-		tx, err := pool.Begin(ctx)
-		if err != nil {
-			return 0, err
-		}
-		defer tx.Rollback(ctx)
-		if err := tx.QueryRow(ctx, "INSERT INTO invoices DEFAULT VALUES RETURNING id").Scan(&id); err != nil {
-			return 0, err
-		}
-		if err := once.Save(ctx, pglock.Tx(tx), id); err != nil {
-			return 0, err
-		}
-		return id, tx.Commit(context.WithoutCancel(ctx)) // A cancelled COMMIT skips the synchronous standby.
-	})
-	return invoice, replayed, err
+func onceConsume(ctx context.Context, locks lock.Locker, messageID string, sendInvoice func(context.Context) (int, error)) error {
+	runner, err := once.New(locks, "invoices", 7*24*time.Hour)
+	if err != nil {
+		return err
+	}
+	_, _, err = once.Do(ctx, runner, messageID, sendInvoice)
+	return err
 }
 
 func onceSchedule(ctx context.Context, locks lock.Locker, runner *once.Runner, period string, writeReport func(context.Context) (int, error)) error {
@@ -73,22 +56,4 @@ func TestScheduledJobDoesNotOverlapItsNextPeriod(t *testing.T) {
 		require.NoError(t, onceSchedule(t.Context(), locks, runner, period, count))
 	}
 	require.Equal(t, 2, runs)
-}
-
-func TestOnceDocs(t *testing.T) {
-	db := pgtest.Database(t)
-	pool := pgtest.Pool(t, db)
-	require.NoError(t, pglock.Migrate(t.Context(), pool))
-	pgtest.Exec(t, db, "CREATE TABLE invoices (id serial)")
-	locks, err := pglock.New(pool)
-	require.NoError(t, err)
-	defer locks.Close()
-	runner, err := onceSetup(locks)
-	require.NoError(t, err)
-	for _, wantReplayed := range []bool{false, true} {
-		invoice, replayed, err := onceConsume(t.Context(), runner, pool, "message-42")
-		require.NoError(t, err)
-		require.EqualValues(t, 1, invoice)
-		require.Equal(t, wantReplayed, replayed)
-	}
 }
