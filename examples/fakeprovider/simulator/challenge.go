@@ -54,7 +54,7 @@ func (p *provider) closeChallenge(id string, approved bool) (returnURL string, w
 	if approved {
 		p.askBank(in)
 	} else {
-		p.decline(in)
+		p.decline(in, authenticationFailed)
 	}
 	return in.challenge.returnURL, true
 }

@@ -12,6 +12,10 @@ import (
 const (
 	maxDeclines    = 10
 	processingTime = 3 * time.Second
+
+	// These are the limits for euros: https://docs.stripe.com/currencies#minimum-and-maximum-charge-amounts.
+	minCents = 50
+	maxCents = 99_999_999
 )
 
 type intentStatus string
@@ -31,14 +35,21 @@ func (c card) is(word string) bool {
 	return strings.Contains(strings.ToLower(string(c)), strings.ToLower(word))
 }
 
+func (c card) declineReason() apiError {
+	if c.is("incorrectCvc") {
+		return incorrectCVC
+	}
+	return cardDeclined
+}
+
 type intent struct {
-	id, order  string
-	cents      int
-	apiVersion string // the version of the SDK that created the intent, which its events also have
+	id, order string
+	cents     int
 
 	status    intentStatus
 	card      card      // empty after a decline
 	challenge challenge // the latest challenge
+	lastError *apiError // nil unless the latest attempt has failed
 	declines  int
 	hasFailed bool // whether a call has got 500
 	refunded  bool
@@ -53,6 +64,9 @@ func (in *intent) object() object {
 	if in.card != "" {
 		o["payment_method"] = in.card
 	}
+	if in.lastError != nil {
+		o["last_payment_error"] = *in.lastError
+	}
 	if in.status == requiresAction {
 		o["next_action"] = object{"type": "redirect_to_url", "redirect_to_url": object{"url": in.challenge.url}}
 	}
@@ -64,20 +78,24 @@ func (in *intent) ledgerEntry() url.Values {
 }
 
 func unknownIntent() response {
-	return failure(http.StatusNotFound, "invalid_request_error", "resource_missing")
+	return failure(http.StatusNotFound, invalidRequest, "resource_missing")
 }
 
 func (p *provider) createIntent(r *http.Request) response {
 	cents, err := strconv.Atoi(r.Form.Get("amount"))
-	if err != nil || cents <= 0 {
+	switch {
+	case err != nil || cents <= 0:
 		return badRequest("parameter_invalid_integer")
+	case cents < minCents:
+		return amountTooSmall.response(http.StatusBadRequest)
+	case cents > maxCents:
+		return amountTooLarge.response(http.StatusBadRequest)
 	}
 	in := &intent{
-		id:         "pi_" + rand.Text(),
-		order:      r.Form.Get("metadata[order]"),
-		cents:      cents,
-		apiVersion: r.Header.Get("Stripe-Version"),
-		status:     requiresPaymentMethod,
+		id:     "pi_" + rand.Text(),
+		order:  r.Form.Get("metadata[order]"),
+		cents:  cents,
+		status: requiresPaymentMethod,
 	}
 	p.intents[in.id] = in
 	return response{http.StatusOK, in.object()}
@@ -110,13 +128,14 @@ func (p *provider) confirmIntent(r *http.Request) response {
 	}
 	delete(p.challenges, in.challenge.id)
 	in.card = c
+	in.lastError = nil
 	if c.is("threeDSecure") {
 		p.openChallenge(in, r)
 	} else {
 		p.askBank(in)
 	}
-	if in.card == "" {
-		return failure(http.StatusPaymentRequired, "card_error", "card_declined")
+	if in.lastError != nil {
+		return in.lastError.response(http.StatusPaymentRequired)
 	}
 	return response{http.StatusOK, in.object()}
 }
@@ -137,22 +156,24 @@ func (p *provider) askBank(in *intent) {
 
 func (p *provider) settle(in *intent) {
 	if in.card.is("declined") {
-		p.decline(in)
+		p.decline(in, in.card.declineReason())
 		return
 	}
 	in.status = succeeded
 	p.ledger[charges] = append(p.ledger[charges], in.ledgerEntry())
-	p.publish(in, "payment_intent.succeeded", in.object())
+	p.publish("payment_intent.succeeded", in.object())
 }
 
-func (p *provider) decline(in *intent) {
+func (p *provider) decline(in *intent, reason apiError) {
+	reason.PaymentMethod = object{"id": in.card, "object": "payment_method"}
+	in.lastError = &reason
 	in.card = ""
 	in.status = requiresPaymentMethod
 	in.declines++
 	if in.declines == maxDeclines {
 		in.status = canceled
 	}
-	p.publish(in, "payment_intent.payment_failed", in.object())
+	p.publish("payment_intent.payment_failed", in.object())
 }
 
 func (p *provider) cancelIntent(r *http.Request) response {
@@ -165,6 +186,7 @@ func (p *provider) cancelIntent(r *http.Request) response {
 	}
 	delete(p.challenges, in.challenge.id)
 	in.status = canceled
+	in.lastError = nil
 	return response{http.StatusOK, in.object()}
 }
 
@@ -182,6 +204,6 @@ func (p *provider) refundIntent(r *http.Request) response {
 	}
 	in.refunded = true
 	p.ledger[refunds] = append(p.ledger[refunds], in.ledgerEntry())
-	p.publish(in, "charge.refunded", object{"object": "charge", "payment_intent": in.id, "refunded": true})
+	p.publish("charge.refunded", object{"object": "charge", "payment_intent": in.id, "refunded": true})
 	return response{http.StatusOK, object{"id": "re_" + rand.Text(), "object": "refund", "status": "succeeded"}}
 }

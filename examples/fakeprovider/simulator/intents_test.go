@@ -80,6 +80,27 @@ func TestIntentIsChargedAndRefundedOnce(t *testing.T) {
 	})
 }
 
+func TestAmountHasLimits(t *testing.T) {
+	p := newPayment(t, simulator.Config{})
+	for amount, code := range map[string]string{"49": "amount_too_small", "50": "", "99999999": "", "100000000": "amount_too_large"} {
+		reply := p.send("POST", "/v1/payment_intents?amount="+amount, "")
+		require.Equal(t, code, gjson.Get(reply.Body.String(), "error.code").Str, amount)
+	}
+}
+
+func TestIntentKeepsTheErrorOfItsLastAttempt(t *testing.T) {
+	p := newPayment(t, simulator.Config{})
+	p.confirm("pm_card_chargeDeclinedIncorrectCvc", "")
+	require.Equal(t, "incorrect_cvc", p.field("last_payment_error.code"))
+
+	p.confirm("threeDSecure", "")
+	require.Empty(t, p.field("last_payment_error.code"))
+
+	p.send("POST", p.field("next_action.redirect_to_url.url")+"?answer=reject", "")
+	require.Equal(t, "payment_intent_authentication_failure", p.field("last_payment_error.code"))
+	require.Equal(t, "threeDSecure", p.field("last_payment_error.payment_method.id"))
+}
+
 func TestOnlyTheOpenChallengeCanCharge(t *testing.T) {
 	p := newPayment(t, simulator.Config{})
 	open := func() string {
@@ -120,5 +141,6 @@ func TestFailedWebhookIsRepeated(t *testing.T) {
 	p.confirm("good", "")
 	first := next()
 	require.Equal(t, p.intent, gjson.Get(first, "data.object.id").Str)
+	require.Equal(t, "2024-09-30.acacia", gjson.Get(first, "api_version").Str)
 	require.Equal(t, first, next())
 }

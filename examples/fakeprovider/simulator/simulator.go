@@ -3,7 +3,7 @@
 //
 // These routes imitate the part of Stripe's API that examples/payments uses:
 //
-//	POST /v1/payment_intents               creates an unconfirmed PaymentIntent
+//	POST /v1/payment_intents               creates an unconfirmed PaymentIntent of 0.50 to 999,999.99 euros
 //	GET  /v1/payment_intents/{id}          reads it
 //	POST /v1/payment_intents/{id}/confirm  tries a card; the tenth decline cancels the intent
 //	POST /v1/payment_intents/{id}/cancel   cancels it, unless it is processing or has ended
@@ -16,7 +16,11 @@
 //	threeDSecure  the payer must approve the payment on a challenge page
 //	slow          the intent is "processing" for three seconds
 //	declined      the bank declines the card, also after a challenge or a delay
+//	incorrectCvc  a declined card gets the code incorrect_cvc instead of card_declined
 //	disputed      the charge succeeds, but cannot be refunded
+//
+// After a decline or a failed challenge, the intent has a last_payment_error until the next attempt.
+// Events have the API version of the account, whatever version the caller uses.
 //
 // These routes imitate a provider without intents:
 //
@@ -97,14 +101,6 @@ type object = map[string]any
 type response struct {
 	status int
 	body   any // nil for an empty body
-}
-
-func failure(status int, kind, code string) response {
-	return response{status, object{"error": object{"type": kind, "code": code}}}
-}
-
-func badRequest(code string) response {
-	return failure(http.StatusBadRequest, "invalid_request_error", code)
 }
 
 func (r response) send(w http.ResponseWriter) {

@@ -14,15 +14,19 @@ import (
 	"time"
 )
 
-// publish sends an event about an intent in the background.
-func (p *provider) publish(in *intent, kind string, subject object) {
+// accountVersion is the API version of the simulated account. Events have the version of their endpoint or
+// account, and not that of the call that caused them: https://docs.stripe.com/webhooks/versioning.
+const accountVersion = "2024-09-30.acacia"
+
+// publish sends an event in the background.
+func (p *provider) publish(kind string, subject object) {
 	if p.cfg.WebhookURL == "" {
 		return
 	}
-	event, _ := json.Marshal(object{ // Strings, numbers and maps cannot fail.
+	event, _ := json.Marshal(object{ // These types cannot fail.
 		"id":          "evt_" + rand.Text(),
 		"object":      "event",
-		"api_version": in.apiVersion,
+		"api_version": accountVersion,
 		"type":        kind,
 		"data":        object{"object": subject},
 	})
