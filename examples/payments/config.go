@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"net/http"
 	"net/url"
 	"os"
 	"strings"
@@ -16,6 +17,9 @@ type config struct {
 	providerKey   string
 	webhookSecret string
 	pageURL       string
+
+	publishableKey string       // Stripe's key for the browser; without it, the page offers test cards
+	demo           http.Handler // routes below /demo/; nil outside the demo
 }
 
 func readConfig() config {
@@ -26,6 +30,8 @@ func readConfig() config {
 		providerKey:   os.Getenv("PROVIDER_KEY"),
 		webhookSecret: os.Getenv("WEBHOOK_SECRET"),
 		pageURL:       os.Getenv("PAGE_URL"),
+
+		publishableKey: os.Getenv("PROVIDER_PUBLISHABLE_KEY"),
 	}
 }
 
@@ -40,6 +46,8 @@ func (c config) validate() error {
 	require(c.databaseURL != "", "set DATABASE_URL, for example to postgres://user:password@localhost/shop")
 	require(isHTTP(c.providerURL), "set PROVIDER_URL, for example to https://api.stripe.com")
 	require(c.webhookSecret != "", "set WEBHOOK_SECRET to the signing secret of the webhook endpoint")
+	require(c.publishableKey == "" || strings.HasPrefix(c.publishableKey, "pk_"),
+		"PROVIDER_PUBLISHABLE_KEY must start with pk_, because every visitor can read it")
 	if strings.HasPrefix(c.providerURL, "https://") { // A local simulation works without these two.
 		require(c.providerKey != "", "set PROVIDER_KEY to the secret API key")
 		require(c.pageURL != "", "set PAGE_URL to the public URL of the payment page")

@@ -1,15 +1,17 @@
 package main
 
-// This file lets the service run without settings. Delete it in your copy.
+// This file lets the service run without settings, and serves the demo's buttons. Delete demo.* in your copy.
 
 import (
 	"context"
 	"crypto/rand"
-	_ "embed"
+	"embed"
 	"errors"
 	"fmt"
 	"log"
+	"net/http"
 	"net/http/httptest"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -20,6 +22,9 @@ import (
 
 //go:embed schema.sql
 var schema string
+
+//go:embed demo.html demo.js
+var demoFiles embed.FS
 
 func init() { setUpDemo = startDemo }
 
@@ -41,7 +46,7 @@ func startDemo(cfg *config) (stop func(), err error) {
 	if err != nil {
 		return nil, fmt.Errorf("demo: %w", err)
 	}
-	if err := createOrders(databaseURL); err != nil {
+	if err := execute(databaseURL, schema); err != nil {
 		return nil, errors.Join(err, stopDatabase())
 	}
 	cfg.databaseURL = databaseURL
@@ -56,6 +61,7 @@ func startDemo(cfg *config) (stop func(), err error) {
 		WebhookSecret: cfg.webhookSecret,
 	}))
 	cfg.providerURL = provider.URL
+	cfg.demo = demoRoutes(databaseURL, provider.Config.Handler)
 	log.Printf("demo: the provider lists its charges at %s/charges", provider.URL)
 	return func() {
 		stopWebhooks()
@@ -66,7 +72,27 @@ func startDemo(cfg *config) (stop func(), err error) {
 	}, nil
 }
 
-func createOrders(databaseURL string) error {
+// demoRoutes serves the files of the demo, new orders, and the provider's list of charges.
+func demoRoutes(databaseURL string, provider http.Handler) http.Handler {
+	var orders atomic.Int64
+	mux := http.NewServeMux()
+	mux.Handle("GET /", http.FileServerFS(demoFiles))
+	mux.Handle("GET /charges", provider)
+	mux.HandleFunc("POST /orders", func(w http.ResponseWriter, _ *http.Request) {
+		id := fmt.Sprint("demo-", orders.Add(1))
+		if err := execute(databaseURL, "INSERT INTO orders (id, cents) VALUES ($1, 500)", id); err != nil {
+			log.Print("demo: ", err)
+			http.Error(w, "the order was not created", http.StatusServiceUnavailable)
+			return
+		}
+		w.WriteHeader(http.StatusCreated)
+		fmt.Fprint(w, id)
+	})
+	return http.StripPrefix("/demo", mux)
+}
+
+// execute runs SQL on a new connection.
+func execute(databaseURL, sql string, args ...any) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, databaseURL)
@@ -74,6 +100,6 @@ func createOrders(databaseURL string) error {
 		return err
 	}
 	defer conn.Close(ctx)
-	_, err = conn.Exec(ctx, schema)
+	_, err = conn.Exec(ctx, sql, args...)
 	return err
 }

@@ -42,8 +42,12 @@ func (s *service) pay(c *gin.Context) {
 		s.commit(c, http.StatusAccepted, v, noChange, a.intent.ID)
 	case v.State == stateProcessing:
 		c.JSON(http.StatusConflict, gin.H{"error": "another payment is being processed"})
-	default:
-		c.JSON(http.StatusPaymentRequired, gin.H{"error": "the card was declined"})
+	case a.declined():
+		c.JSON(http.StatusPaymentRequired, gin.H{"error": "the card was declined", "reason": reasonOf(a.rejected)})
+	case a.rejected != nil:
+		c.JSON(http.StatusUnprocessableEntity, gin.H{"error": "the payment was rejected", "reason": reasonOf(a.rejected)})
+	default: // Another request has changed the intent.
+		c.JSON(http.StatusServiceUnavailable, gin.H{"error": "the card was not tried; please try again"})
 	}
 }
 
@@ -68,6 +72,10 @@ func (s *service) show(c *gin.Context) {
 	}
 	v := viewOf(o, intent)
 	v.Redirect = "" // The challenge can belong to another user.
+	// Only the payer who has the card's ID may see a reason such as insufficient funds.
+	if failedChallenge(intent.LastPaymentError) || errorOfCard(intent, c.Query("card")) != nil {
+		v.Reason = reasonOf(intent.LastPaymentError)
+	}
 	c.JSON(http.StatusOK, v)
 }
 

@@ -64,7 +64,7 @@ func run(ctx context.Context, cfg config) error {
 	defer locks.Close()
 
 	s := &service{db: db, provider: newProvider(cfg), page: page, webhookSecret: cfg.webhookSecret}
-	router, err := s.routes(locks)
+	router, err := s.routes(cfg, locks)
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -20,9 +21,15 @@ func newProvider(cfg config) *stripe.Client {
 
 // An attempt is the result of confirming an intent with a card.
 type attempt struct {
-	intent   *stripe.PaymentIntent
-	ownCard  bool // whether the intent's status belongs to this card, and not to that of another request
-	declined bool // whether the bank has declined this card
+	intent   *stripe.PaymentIntent // nil if the provider has refused to create it
+	ownCard  bool                  // whether the intent's status belongs to this card, and not to that of another request
+	rejected *stripe.Error         // the provider's objection to this card or this payment, or nil
+}
+
+// declined reports whether the provider has rejected the card itself, which includes an unknown card.
+func (a attempt) declined() bool {
+	e := a.rejected
+	return e != nil && (e.Type == stripe.ErrorTypeCard || e.Code == stripe.ErrorCodeResourceMissing || failedChallenge(e))
 }
 
 // charge confirms the intent of an unpaid order with a card. The order gets a new intent only if it has
@@ -33,7 +40,7 @@ func (s *service) charge(ctx context.Context, o order, card string) (attempt, er
 	}
 	if o.intent != "" {
 		a, err := s.confirm(ctx, o, card)
-		if err != nil || a.declined || a.intent.Status != stripe.PaymentIntentStatusCanceled {
+		if err != nil || a.declined() || a.intent.Status != stripe.PaymentIntentStatusCanceled {
 			return a, err
 		}
 	}
@@ -43,6 +50,9 @@ func (s *service) charge(ctx context.Context, o order, card string) (attempt, er
 		Currency: stripe.String("eur"),
 		Metadata: map[string]string{"order": o.id},
 	})
+	if rejected := rejection(err); rejected != nil {
+		return attempt{rejected: rejected}, nil
+	}
 	if err != nil {
 		return attempt{}, err
 	}
@@ -58,9 +68,13 @@ func (s *service) charge(ctx context.Context, o order, card string) (attempt, er
 func (s *service) confirm(ctx context.Context, o order, card string) (attempt, error) {
 	intent, err := s.provider.V1PaymentIntents.Confirm(ctx, o.intent, &stripe.PaymentIntentConfirmParams{
 		PaymentMethod: &card,
-		ReturnURL:     stripe.String(s.pageOf(o)),
+		ReturnURL:     stripe.String(s.pageOf(o, card)),
 	})
 	rejected := rejection(err)
+	if err == nil && intent.Status == stripe.PaymentIntentStatusRequiresPaymentMethod { // A decline can also have the status 200.
+		rejected = cmp.Or(intent.LastPaymentError, &stripe.Error{Type: stripe.ErrorTypeCard})
+		return attempt{intent: intent, rejected: rejected}, nil
+	}
 	if rejected == nil {
 		return attempt{intent: intent, ownCard: true}, err
 	}
@@ -69,9 +83,12 @@ func (s *service) confirm(ctx context.Context, o order, card string) (attempt, e
 	if err != nil {
 		return attempt{}, err
 	}
-	a.declined = rejected.Type == stripe.ErrorTypeCard
-	// A new card normally replaces an abandoned challenge. If it cannot, the order needs a new intent.
-	if rejected.Code == stripe.ErrorCodePaymentIntentUnexpectedState && a.intent.Status == stripe.PaymentIntentStatusRequiresAction {
+	switch {
+	case rejected.Code != stripe.ErrorCodePaymentIntentUnexpectedState:
+		// If the reply with a decline was lost, the error of the retry only says that the card was used before.
+		a.rejected = cmp.Or(errorOfCard(a.intent, card), rejected)
+	case a.intent.Status == stripe.PaymentIntentStatusRequiresAction:
+		// A new card normally replaces an abandoned challenge. If it cannot, the order needs a new intent.
 		a.intent, err = s.provider.V1PaymentIntents.Cancel(ctx, o.intent, nil)
 	}
 	return a, err
@@ -86,11 +103,26 @@ func (s *service) readIntent(ctx context.Context, o order, card string) (attempt
 	return attempt{intent: intent, ownCard: ownCard}, nil
 }
 
-// pageOf returns the URL of the page that shows an order.
-func (s *service) pageOf(o order) string {
+// errorOfCard returns the error of the intent's last attempt if that attempt used card, and otherwise nil.
+func errorOfCard(intent *stripe.PaymentIntent, card string) *stripe.Error {
+	last := intent.LastPaymentError
+	if last == nil || last.PaymentMethod == nil || last.PaymentMethod.ID != card {
+		return nil
+	}
+	return last
+}
+
+// failedChallenge reports whether e, which can be nil, is a failure of 3-D Secure.
+func failedChallenge(e *stripe.Error) bool {
+	return e != nil && e.Code == stripe.ErrorCodePaymentIntentAuthenticationFailure
+}
+
+// pageOf returns the URL of the page that shows an order to the payer with this card.
+func (s *service) pageOf(o order, card string) string {
 	page := *s.page
 	query := page.Query()
 	query.Set("order", o.id)
+	query.Set("card", card)
 	page.RawQuery = query.Encode()
 	return page.String()
 }

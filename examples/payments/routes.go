@@ -2,6 +2,7 @@ package main
 
 import (
 	"embed"
+	"html/template"
 	"net/http"
 	"net/url"
 
@@ -26,7 +27,7 @@ type service struct {
 	webhookSecret string
 }
 
-func (s *service) routes(locks lock.Locker) (http.Handler, error) {
+func (s *service) routes(cfg config, locks lock.Locker) (http.Handler, error) {
 	payments, err := preset.Payments(locks, preset.PaymentsConfig{
 		User:         ginlock.Value("user"),
 		Resource:     keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order")),
@@ -48,18 +49,24 @@ func (s *service) routes(locks lock.Locker) (http.Handler, error) {
 	gin.SetMode(gin.ReleaseMode)
 	router := gin.New()
 	router.Use(gin.Recovery(), ginlock.QuietAborts())
-	files := gin.WrapH(http.FileServerFS(pageFiles))
-	router.GET("/", files)
-	router.GET("/page.js", files)
+	router.SetHTMLTemplate(template.Must(template.ParseFS(pageFiles, "index.html")))
+	router.GET("/", func(c *gin.Context) {
+		c.HTML(http.StatusOK, "index.html", gin.H{"PublishableKey": cfg.publishableKey, "Demo": cfg.demo != nil})
+	})
+	router.GET("/page.js", gin.WrapH(http.FileServerFS(pageFiles)))
 	router.GET("/reqlock.js", gin.WrapF(browser.ServeScript))
 	router.GET("/orders/:order", authenticate, s.show)
 	router.POST("/orders/:order/pay", authenticate, ginlock.Wrap(payments), s.pay)
 	router.POST("/orders/:order/refund", authenticate, ginlock.Wrap(payments), s.refund)
 	router.POST("/webhooks", ginlock.Wrap(events), s.receive)
+	if cfg.demo != nil {
+		router.Any("/demo/*path", gin.WrapH(cfg.demo))
+	}
 	return router, nil
 }
 
 // authenticate accepts two fixed tokens. Replace it, and check who can see, pay and refund the order.
+// It runs before the wait for the lock, so it must pass only the user's ID to the handlers.
 func authenticate(c *gin.Context) {
 	users := map[string]string{"Bearer ann-token": "ann", "Bearer bob-token": "bob"}
 	if user, ok := users[c.GetHeader("Authorization")]; ok {

@@ -18,6 +18,7 @@ type view struct {
 	Paid     bool   `json:"paid"` // also true after a refund
 	State    state  `json:"state"`
 	Redirect string `json:"redirect,omitempty"` // the bank's page for 3-D Secure
+	Reason   string `json:"reason,omitempty"`   // why the last payment has failed
 }
 
 // viewOf combines an order with its intent, which can be nil.
@@ -41,4 +42,17 @@ func viewOf(o order, intent *stripe.PaymentIntent) view {
 		}
 	}
 	return v
+}
+
+// reasonOf returns a text for the payer. It is empty if e is nil, or if its message is only for developers.
+func reasonOf(e *stripe.Error) string {
+	switch {
+	case e == nil:
+		return ""
+	case e.Type == stripe.ErrorTypeCard, e.Code == stripe.ErrorCodeAmountTooSmall, e.Code == stripe.ErrorCodeAmountTooLarge:
+		return e.Msg
+	case failedChallenge(e):
+		return "3-D Secure has failed. Please try again, or use another card."
+	}
+	return ""
 }

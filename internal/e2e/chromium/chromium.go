@@ -89,7 +89,7 @@ func start(t *testing.T) process {
 		chromedp.Flag("disable-background-networking", true),
 		chromedp.Flag("disable-component-update", true),
 		chromedp.Flag("disable-sync", true),
-		chromedp.Flag("host-resolver-rules", "MAP "+Host+" 127.0.0.1"),
+		chromedp.Flag("host-resolver-rules", "MAP "+Host+" 127.0.0.1, MAP *.stripe.com ~NOTFOUND"), // No test may reach Stripe.
 		chromedp.Flag("no-proxy-server", true),
 		chromedp.WindowSize(1280, 900))
 	ctx, cancel := chromedp.NewContext(ctx)

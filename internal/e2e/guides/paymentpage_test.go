@@ -15,6 +15,7 @@ import (
 
 const (
 	notPaidText     = "This order is not paid."
+	wrongCVCText    = "Your card's security code is incorrect."
 	unconfirmedText = "The payment is not confirmed. Please try again. You will not be charged twice."
 )
 
@@ -55,7 +56,7 @@ func TestPaymentPageFollowsTheBanksChallenge(t *testing.T) {
 		charges         int
 	}{
 		{`history.back()`, "This order is not paid, because 3-D Secure was not completed.", 0},
-		{`document.querySelector("[value=reject]").click()`, notPaidText, 0},
+		{`document.querySelector("[value=reject]").click()`, "3-D Secure has failed. Please try again, or use another card.", 0},
 		{`document.querySelector("[value=approve]").click()`, "Paid.", 1},
 	} {
 		b.payWith("A card that needs 3-D Secure")
@@ -67,6 +68,31 @@ func TestPaymentPageFollowsTheBanksChallenge(t *testing.T) {
 	}
 	b.hasText("h1", "Order 42: €19.99")
 	b.until(`!document.forms[0].checkVisibility()`)
+}
+
+func TestPaymentPageShowsTheProvidersReasonAsText(t *testing.T) {
+	s, b := openPaymentPage(t)
+	b.payWith("A card with a wrong CVC")
+	b.hasText("#status.declined", wrongCVCText)
+
+	call := s.hold(t, 1, movesMoney, func() { b.payWith("A good card") })
+	b.hasText("#status.processing", "Paying…")
+	call.replyWith(http.StatusPaymentRequired, `{"error":{"type":"card_error","message":"<b>No</b> &amp; no"}}`)
+	b.hasText("#status.declined", "<b>No</b> &amp; no")
+
+	b.payWith("threeDSecure-declined")
+	b.arrivesAt("Simulated bank")
+	b.run(`document.querySelector("[value=approve]").click()`)
+	b.arrivesAt("Your card was declined.")
+
+	pgtest.Exec(t, s.db, "UPDATE orders SET cents = 30 WHERE id = '7'")
+	b.do(chromedp.Navigate("http://" + s.pods[0].addr + "/?order=7"))
+	b.hasText("#status", notPaidText)
+	b.payWith("A good card")
+	b.hasText("#status.declined", "Amount must be at least €0.50 eur")
+
+	b.until(`performance.getEntriesByType("resource").every(({ name }) => name.startsWith(location.origin + "/"))`)
+	assert.Equal(t, http.StatusNotFound, s.pods[0].send(t, "ann", "POST /demo/orders", "").StatusCode)
 }
 
 func TestPaymentPageShowsTheStateAfterAReload(t *testing.T) {
@@ -106,7 +132,7 @@ func TestPaymentPageRecoversBehindNginxWithoutAClick(t *testing.T) {
 	b.until(`!isSecureContext`)
 	b.hasText("#status", notPaidText)
 	b.payWith("A declined card")
-	b.hasText("#status", "The card was declined. Please try another card.")
+	b.hasText("#status", "Your card was declined.")
 	b.screenshot()
 
 	b.run(`document.forms[0].reset()`)

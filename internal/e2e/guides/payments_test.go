@@ -120,6 +120,8 @@ func TestPaymentInterpretsTheProvidersReplies(t *testing.T) {
 		{"a concurrent call", "pay", 409, `{"error":{}}`, 503},
 		{"a rate limit", "pay", 429, `{"error":{}}`, 503},
 		{"an unknown card", "pay", 404, `{"error":{"code":"resource_missing"}}`, 402},
+		{"a card that was not tried", "pay", 400, `{"error":{"code":"payment_intent_unexpected_state"}}`, 503},
+		{"a wrong parameter", "pay", 400, `{"error":{"param":"return_url"}}`, 422},
 		{"a decline with 200", "pay", 200, `{"status":"requires_payment_method"}`, 402},
 		{"a test card that gets a new ID", "pay", 200, `{"status":"succeeded","payment_method":"pm_new"}`, 201},
 		{"a failed refund", "refund", 200, `{"status":"failed"}`, 402},
@@ -134,6 +136,55 @@ func TestPaymentInterpretsTheProvidersReplies(t *testing.T) {
 		call.replyWith(c.status, c.body)
 		assert.Equal(t, c.want, end(), c.name)
 	}
+}
+
+func TestPaymentGivesThePayerTheReasonForARejection(t *testing.T) {
+	t.Parallel()
+	s := startPaymentService(t, pgtest.Database(t))
+	pgtest.Exec(t, s.db, "INSERT INTO orders (id, cents) VALUES ('free', 0), ('small', 30), ('large', 100000000)")
+	for _, c := range []struct {
+		order, card string
+		status      int
+		reason      string
+	}{
+		{"small", "good", 422, "Amount must be at least €0.50 eur"},
+		{"large", "good", 422, "Amount must be no more than €999,999.99"},
+		{"free", "good", 422, ""},
+		{"42", "declinedIncorrectCvc", 402, wrongCVCText},
+	} {
+		resp := s.pods[0].post(t, c.order+"/pay", "a", c.card)
+		assert.Equal(t, c.status, resp.StatusCode, c)
+		assert.Equal(t, c.reason, gjson.Get(bodyOf(t, resp), "reason").Str, c)
+	}
+	assert.Contains(t, bodyOf(t, s.pods[0].send(t, "ann", "GET /orders/42?card=declinedIncorrectCvc", "")), "security code")
+	assert.NotContains(t, bodyOf(t, s.pods[0].send(t, "bob", "GET /orders/42", "")), "security code")
+}
+
+// Stripe accepts a PaymentMethod only once, so the retry of a declined card gets an error for developers.
+func TestPaymentReportsADeclineWhoseReplyWasLost(t *testing.T) {
+	t.Parallel()
+	s := startPaymentService(t, pgtest.Database(t))
+	call, end := s.begin(t, "42/pay", movesMoney)
+	read := s.hold(t, 1, readsIntent, func() { call.replyWith(http.StatusBadRequest, `{"error":{"type":"invalid_request_error"}}`) })
+	read.replyWith(http.StatusOK, `{"status":"requires_payment_method","last_payment_error":{"type":"card_error","payment_method":{"id":"first"}}}`)
+	assert.Equal(t, http.StatusPaymentRequired, end())
+}
+
+// Another pod stores an intent and opens a challenge, while this pod is paused before it stores its own intent.
+func TestPaymentDoesNotDeclineACardThatWasNeverTried(t *testing.T) {
+	t.Parallel()
+	s := startPaymentService(t, pgtest.Database(t))
+	s.openChallenge(t, "7")
+	challenged := strings.Split(s.sentCalls()[1].request.URL.Path, "/")[3]
+	pgtest.Exec(t, s.db, "DELETE FROM orders WHERE id = '7'")
+
+	create, end := s.begin(t, "42/pay", createsIntent)
+	pgtest.Exec(t, s.db, "UPDATE orders SET intent = $1", challenged)
+	s.hold(t, 1, movesMoney, create.deliver().reply).fail(http.StatusBadRequest, "payment_intent_unexpected_state")
+	require.Equal(t, http.StatusServiceUnavailable, end())
+
+	assert.Equal(t, http.StatusCreated, s.pods[1].post(t, "42/pay", "first", "first").StatusCode)
+	assert.Equal(t, []string{"first"}, s.chargedCards(t, "42"))
 }
 
 func TestPaymentChargesOnlyTheStoredIntent(t *testing.T) {
@@ -198,9 +249,9 @@ func TestPaymentWebhooksAreVerifiedAndCanArriveInAnyOrder(t *testing.T) {
 	t.Parallel()
 	s := startPaymentService(t, pgtest.Database(t))
 	s.loseReply(t, "42/pay")
-	intent, version := s.ledger(t, "charges", "42")[0].Get("intent"), s.sentCalls()[0].request.Header.Get("Stripe-Version")
-	event := func(id, kind, fields string) string {
-		return fmt.Sprintf(`{"id":%q,"object":"event","api_version":%q,"type":%q,"data":{"object":{%s:%q}}}`, id, version, kind, fields, intent)
+	intent := s.ledger(t, "charges", "42")[0].Get("intent")
+	event := func(id, kind, fields string) string { // In this API version, request is a string. The SDK expects an object.
+		return fmt.Sprintf(`{"id":%q,"object":"event","api_version":"2017-04-06","request":"req_1","type":%q,"data":{"object":{%s:%q}}}`, id, kind, fields, intent)
 	}
 	succeeded := event("a", "payment_intent.succeeded", `"id"`)
 	refunded := event("b", "charge.refunded", `"refunded":true,"payment_intent"`)
@@ -211,7 +262,6 @@ func TestPaymentWebhooksAreVerifiedAndCanArriveInAnyOrder(t *testing.T) {
 		paid, refunded int
 	}{
 		{succeeded, "another secret", 401, "", 0, 0},
-		{strings.Replace(succeeded, version, "2020-08-27", 1), webhookSecret, 401, "", 0, 0},
 		{strings.Replace(succeeded, "data", "other", 1), webhookSecret, 400, "", 0, 0},
 		{event("c", "payment_intent.payment_failed", `"id"`), webhookSecret, 200, "", 0, 0},
 		{event("d", "charge.refunded", `"refunded":false,"payment_intent"`), webhookSecret, 200, "", 0, 0},
@@ -228,7 +278,6 @@ func TestPaymentWebhooksAreVerifiedAndCanArriveInAnyOrder(t *testing.T) {
 		assert.Equal(t, step.refunded, s.count(t, "orders WHERE refunded"), step)
 	}
 	assert.Contains(t, s.pods[0].WaitFor("WARN webhook rejected"), "no valid signature")
-	assert.Contains(t, s.pods[1].WaitFor("WARN webhook rejected"), "API version 2020-08-27")
 }
 
 // stripe-mock checks requests against Stripe's API description. It has no state, so the simulated

@@ -39,6 +39,7 @@ type paymentService struct {
 	db       string
 	pool     *pgxpool.Pool
 	pods     []pod
+	podEnv   []string
 	provider pod
 
 	webhooksTo   atomic.Pointer[pod] // receiver of the provider's events; without one, they are lost
@@ -61,9 +62,9 @@ func startPaymentService(t *testing.T, db string, providerFlags ...string) *paym
 	provider.Env = []string{"WEBHOOK_SECRET=" + webhookSecret}
 	s.provider = startServer(t, provider)
 	proxy := serve(t, http.HandlerFunc(s.forwardToProvider))
+	s.podEnv = []string{"DATABASE_URL=" + db, "WEBHOOK_SECRET=" + webhookSecret, "PROVIDER_URL=" + proxy.URL, "PROVIDER_KEY=sk_test_123"}
 	for range 2 {
-		s.pods = append(s.pods, startPod(t, buildExample(t, "payments"),
-			"DATABASE_URL="+db, "WEBHOOK_SECRET="+webhookSecret, "PROVIDER_URL="+proxy.URL, "PROVIDER_KEY=sk_test_123"))
+		s.pods = append(s.pods, startPod(t, buildExample(t, "payments"), s.podEnv...))
 	}
 	return s
 }
@@ -152,6 +153,7 @@ type providerCalls []*providerCall
 var (
 	movesMoney    = regexp.MustCompile(`/(confirm|refunds)$`)
 	createsIntent = regexp.MustCompile(`/payment_intents$`)
+	readsIntent   = regexp.MustCompile(`/payment_intents/\w+$`)
 )
 
 // hold returns the next n calls to path, which start must cause.

@@ -22,18 +22,24 @@ import (
 )
 
 // noPaymentSettings hides the settings of the developer's own shell.
-var noPaymentSettings = []string{"DATABASE_URL=", "PROVIDER_URL=", "PROVIDER_KEY=", "WEBHOOK_SECRET=", "PAGE_URL="}
+var noPaymentSettings = []string{"DATABASE_URL=", "PROVIDER_URL=", "PROVIDER_KEY=", "WEBHOOK_SECRET=", "PAGE_URL=", "PROVIDER_PUBLISHABLE_KEY="}
 
-func TestPaymentDemoStartsWithOneCommandAndCleansUp(t *testing.T) {
-	t.Parallel()
-	testkit.Program(t, "curl", "apt-get install curl")
-	pgtest.Database(t) // This skips the test if PostgreSQL is missing.
-	blocks := codeBlocks(t, "payments.md", "sh")
+// demoTempDir returns a directory for the demo's database. It skips the test if PostgreSQL is missing.
+func demoTempDir(t *testing.T) string {
+	t.Helper()
+	pgtest.Database(t)
 	temp, err := os.MkdirTemp("", "demo-")
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(temp) })
 	require.NoError(t, os.Chmod(temp, 0o777|os.ModeSticky)) // PostgreSQL can run as another user.
+	return temp
+}
 
+func TestPaymentDemoStartsWithOneCommandAndCleansUp(t *testing.T) {
+	t.Parallel()
+	testkit.Program(t, "curl", "apt-get install curl")
+	blocks := codeBlocks(t, "payments.md", "sh")
+	temp := demoTempDir(t)
 	env := slices.Concat(noPaymentSettings, []string{"ADDR=127.0.0.1:0", "TMPDIR=" + temp})
 	demo := startShell(t, checkout, "exec "+blocks[0], "serving on", env...)
 	assert.Contains(t, demo.Output(), "a temporary PostgreSQL and a simulated provider")
@@ -98,6 +104,7 @@ func TestPaymentServiceExplainsWrongSettings(t *testing.T) {
 		"set PROVIDER_KEY":                                    {database, secret, "PROVIDER_URL=https://" + mock},
 		"set PAGE_URL":                                        {database, secret, "PROVIDER_URL=https://" + mock},
 		"PAGE_URL must be":                                    {database, provider, secret, "PAGE_URL=/pay"},
+		"must start with pk_":                                 {database, provider, secret, "PROVIDER_PUBLISHABLE_KEY=sk_test_123"},
 		"table of schema.sql":                                 {database, provider, secret},
 		"set ADDR":                                            {"ADDR=" + mock},
 	} {
