@@ -2,6 +2,7 @@ package guides_test
 
 import (
 	"fmt"
+	"os"
 	"testing"
 
 	"github.com/chromedp/chromedp"
@@ -14,7 +15,7 @@ import (
 func TestPaymentDemoButtonsShowEachRequestAndOneCharge(t *testing.T) {
 	chromium.Parallel(t)
 	b := tab{t, chromium.Tab(t)}
-	demo := startPod(t, buildExample(t, "payments"), "TMPDIR="+demoTempDir(t))
+	demo := startPod(t, buildExample(t, "payments"), "TMPDIR="+demoTempDir(t), "PATH="+os.Getenv("PATH"))
 	defer demo.shutDown(t)
 	b.do(chromedp.Navigate("http://" + demo.addr))
 	b.until(`!!document.querySelector("#demo")`)
