@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"io"
 	"log"
 	"net/http"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/gin-gonic/gin"
 	"github.com/openai/openai-go/v3"
+	"github.com/openai/openai-go/v3/option"
 	"github.com/openai/openai-go/v3/packages/ssestream"
 
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -20,8 +22,9 @@ import (
 var errAnswered = errors.New("this message is already answered")
 
 type service struct {
-	history redisHistory
-	model   openai.Client
+	history   redisHistory
+	model     openai.Client
+	modelName string
 }
 
 // answer saves a question, and streams the model's answer. The guard holds the lock of the chat meanwhile.
@@ -43,23 +46,27 @@ func (s *service) answer(c *gin.Context) {
 		return
 	}
 
-	stream := s.model.Chat.Completions.NewStreaming(ctx, prompt(messages))
+	var resp *http.Response
+	stream := s.model.Chat.Completions.NewStreaming(ctx, prompt(s.modelName, messages), option.WithResponseInto(&resp))
 	defer stream.Close()
-	if err := stream.Err(); err != nil {
+	if !stream.Next() { // Some servers send an error as their first event.
+		status, text, reason := explainError(cmp.Or(stream.Err(), io.ErrUnexpectedEOF), resp)
 		// If the cause is a Stop or the budget, the guard replaces this response.
-		fail(c, http.StatusInternalServerError, "the model is unavailable", err)
+		fail(c, status, text, fmt.Errorf("%q", reason))
 		return
 	}
-	answer, finished := relay(c, stream)
+	answer, finishReason := relay(c, stream)
+	finished := finishReason != ""
 
 	switch cause := context.Cause(ctx); {
 	case errors.Is(cause, lock.ErrLost):
 		panic(http.ErrAbortHandler) // Another request can be changing the history by now.
 	case finished:
+		answer.Note = explainEnd(finishReason, answer.Text)
 	case errors.Is(cause, lock.ErrInterrupted):
 		answer.Note = "Stopped."
 	default:
-		log.Print("the answer is incomplete: ", cmp.Or(stream.Err(), io.ErrUnexpectedEOF))
+		log.Printf("the answer is incomplete: %q", cmp.Or(stream.Err(), io.ErrUnexpectedEOF))
 		answer.Note = "Incomplete."
 	}
 	if err := s.history.save(context.WithoutCancel(ctx), chatName(c), append(messages, answer)); err != nil {
@@ -70,7 +77,7 @@ func (s *service) answer(c *gin.Context) {
 		panic(http.ErrAbortHandler) // Half an answer must not look complete.
 	}
 	send(c, gin.H{"type": "text-end", "id": "text"})
-	send(c, gin.H{"type": "finish"})
+	send(c, gin.H{"type": "finish", "messageMetadata": gin.H{"note": answer.Note}})
 	send(c, "[DONE]")
 }
 
@@ -94,20 +101,21 @@ func (s *service) saveQuestion(ctx context.Context, chat string, question messag
 	return messages, s.history.save(ctx, chat, messages)
 }
 
-// relay sends the model's text in the format that useChat reads, and reports whether the model has finished.
-func relay(c *gin.Context, stream *ssestream.Stream[openai.ChatCompletionChunk]) (answer message, finished bool) {
+// relay sends the text of the current and later chunks in the format of useChat. A broken stream has no finishReason.
+func relay(c *gin.Context, stream *ssestream.Stream[openai.ChatCompletionChunk]) (answer message, finishReason string) {
 	answer = message{ID: rand.Text(), Role: "assistant"}
 	c.Header("X-Vercel-AI-UI-Message-Stream", "v1")
 	send(c, gin.H{"type": "start", "messageId": answer.ID})
 	send(c, gin.H{"type": "text-start", "id": "text"})
-	for stream.Next() {
+	for more := true; more; more = stream.Next() {
 		for _, choice := range stream.Current().Choices {
-			answer.Text += choice.Delta.Content
-			finished = finished || choice.FinishReason != ""
-			send(c, gin.H{"type": "text-delta", "id": "text", "delta": choice.Delta.Content})
+			text := choice.Delta.Content + choice.Delta.Refusal
+			answer.Text += text
+			finishReason = cmp.Or(finishReason, choice.FinishReason)
+			send(c, gin.H{"type": "text-delta", "id": "text", "delta": text})
 		}
 	}
-	return answer, finished
+	return answer, finishReason
 }
 
 func send(c *gin.Context, event any) {
@@ -118,7 +126,7 @@ func send(c *gin.Context, event any) {
 // fail logs err, and responds in the format of the guard's denials.
 func fail(c *gin.Context, status int, text string, err error) {
 	if err != nil && c.Request.Context().Err() == nil {
-		log.Print(text, ": ", err)
+		log.Printf("%s (%v)", text, err)
 	}
 	c.AbortWithStatusJSON(status, gin.H{"error": gin.H{"message": text}})
 }

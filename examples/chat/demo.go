@@ -8,13 +8,17 @@ import (
 	"log"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/alicebob/miniredis/v2"
 )
 
-const wordInterval = 500 * time.Millisecond
+const (
+	wordInterval = 500 * time.Millisecond
+	contextWords = 300 // limit for the prompt and the answer together
+)
 
 func init() { setUpDemo = startDemoServers }
 
@@ -29,15 +33,16 @@ func startDemoServers(cfg *config) error {
 		cfg.redisAddr = store.Addr()
 		log.Print("demo: REDIS_ADDR is not set, so this pod uses an embedded Redis; its data is not shared or saved")
 	}
-	if cfg.modelKey == "" {
-		cfg.modelKey = "demo"
+	if cfg.modelKey == "" && cfg.modelURL == "" {
+		cfg.modelName = defaultModel
 		cfg.modelURL = httptest.NewServer(http.HandlerFunc(simulateModel)).URL
-		log.Print("demo: OPENAI_API_KEY is not set, so a simulated model repeats each message")
+		log.Print("demo: OPENAI_API_KEY and OPENAI_BASE_URL are not set, so a simulated model repeats each message")
 	}
 	return nil
 }
 
-// simulateModel slowly repeats the last message, in the format of OpenAI's API.
+// simulateModel slowly repeats the last message, in the format of OpenAI's API. Like a real model,
+// it has a limited context and a usage policy.
 func simulateModel(w http.ResponseWriter, r *http.Request) {
 	var body struct{ Messages []struct{ Content string } }
 	if err := json.NewDecoder(r.Body).Decode(&body); err != nil || len(body.Messages) == 0 {
@@ -45,8 +50,24 @@ func simulateModel(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	log.Print("demo: the model was called")
+	var promptWords []string
+	for _, m := range body.Messages {
+		promptWords = append(promptWords, strings.Fields(m.Content)...)
+	}
+	space := contextWords - len(promptWords)
+	if space <= 0 {
+		rejectPrompt(w, "context_length_exceeded", "The messages exceed the context of the simulated model.")
+		return
+	}
+	if slices.Contains(promptWords, "forbidden") {
+		rejectPrompt(w, "invalid_prompt", "The prompt contains a forbidden word.")
+		return
+	}
+	words, finishReason := strings.Fields(body.Messages[len(body.Messages)-1].Content), "stop"
+	if len(words) > space {
+		words, finishReason = words[:space], "length"
+	}
 	w.Header().Set("Content-Type", "text/event-stream")
-	words := strings.Fields(body.Messages[len(body.Messages)-1].Content)
 	for _, word := range words {
 		time.Sleep(wordInterval)
 		text, _ := json.Marshal(word + " ")
@@ -55,7 +76,13 @@ func simulateModel(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
-	usage := fmt.Sprintf(`{"prompt_tokens":%d,"completion_tokens":%d}`, len(words), len(words))
-	fmt.Fprintf(w, `data: {"choices":[{"finish_reason":"stop"}],"usage":%s}`+"\n\n", usage)
+	usage := fmt.Sprintf(`{"prompt_tokens":%d,"completion_tokens":%d}`, len(promptWords), len(words))
+	fmt.Fprintf(w, `data: {"choices":[{"finish_reason":%q}],"usage":%s}`+"\n\n", finishReason, usage)
 	fmt.Fprint(w, "data: [DONE]\n\n")
+}
+
+func rejectPrompt(w http.ResponseWriter, code, text string) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(http.StatusBadRequest)
+	fmt.Fprintf(w, `{"error":{"type":"invalid_request_error","code":%q,"message":%q}}`, code, text)
 }

@@ -10,14 +10,11 @@ import (
 	"github.com/reqlock/reqlock/middleware/slots"
 )
 
-func newLimits(locks lock.Locker) ([]middleware.Option, error) {
+func newLimits(locks lock.Locker, cfg config) ([]middleware.Option, error) {
 	monthly := func(*http.Request) []quota.Limit {
 		return []quota.Limit{quota.Cost(5_000_000, quota.PerMonth(nil))} // 5.00
 	}
-	price := func(model string) (quota.Price, bool) {
-		// 0.40 and 1.60 for a million tokens. Enter the prices of your provider.
-		return quota.Price{Input: 400_000, Output: 1_600_000}, model == modelName
-	}
+	price := func(model string) (quota.Price, bool) { return cfg.price, model == cfg.modelName }
 	budget, budgetErr := quota.For(locks, []quota.Scope{{Name: "user", Subject: user, Limits: monthly}},
 		quota.WithPrices(price), quota.WithTransport())
 	pool, poolErr := slots.New(locks, slots.Config{Name: "model", Size: 20, PerTenant: 2})

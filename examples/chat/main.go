@@ -38,11 +38,11 @@ func run() error {
 		return err
 	}
 	defer locks.Close() // runs after the server has shut down
-	limits, err := newLimits(locks)
+	limits, err := newLimits(locks, cfg)
 	if err != nil {
 		return err
 	}
-	router, err := newRouter(locks, &service{history: redisHistory{rdb}, model: newModel(cfg)}, limits...)
+	router, err := newRouter(locks, &service{history: redisHistory{rdb}, model: newModel(cfg), modelName: cfg.modelName}, limits...)
 	if err != nil {
 		return err
 	}

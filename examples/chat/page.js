@@ -5,17 +5,21 @@ import { check, createClient, events } from "/reqlock.js";
 /**
  * @typedef {{ type: "start", messageId: string }
  *   | { type: "text-delta", delta: string }
- *   | { type: "text-start" | "text-end" | "finish" }} AnswerEvent
+ *   | { type: "finish", messageMetadata?: { note: string } }
+ *   | { type: "text-start" | "text-end" }} AnswerEvent
  */
 
 const form = document.forms[0];
 const field = /** @type {HTMLInputElement} */ (document.getElementById("text"));
 const sendButton = /** @type {HTMLButtonElement} */ (document.getElementById("send"));
 const stopButton = /** @type {HTMLButtonElement} */ (document.getElementById("stop"));
+const newButton = /** @type {HTMLButtonElement} */ (document.getElementById("new"));
 const log = /** @type {HTMLElement} */ (document.getElementById("log"));
 const statusLine = /** @type {HTMLElement} */ (document.getElementById("status"));
+const deliveryLine = /** @type {HTMLElement} */ (document.getElementById("delivery"));
 const errorLine = /** @type {HTMLElement} */ (document.getElementById("error"));
 
+const newID = () => crypto.getRandomValues(new Uint32Array(4)).join("-"); // randomUUID would need HTTPS.
 const chatID = new URLSearchParams(location.search).get("chat") || "1";
 const api = `/chats/${encodeURIComponent(chatID)}`;
 const client = createClient({
@@ -23,6 +27,7 @@ const client = createClient({
   stopURL: `${api}/stop`,
   headers: { Authorization: "Bearer ann-token" },
   onStatus: showStatus,
+  fetch: fetchAndShowDelivery,
 });
 
 /**
@@ -42,18 +47,33 @@ function showStatus(status) {
   statusLine.textContent = status === "retrying" ? "Waiting for the server…" : "";
 }
 
+/** @type {(url: string, init: RequestInit) => Promise<Response>} The client calls it for each attempt and reconnect. */
+async function fetchAndShowDelivery(url, init) {
+  const response = await fetch(url, init);
+  const how = url.endsWith("/stream") ? "resumed" : response.headers.has("Idempotency-Replayed") && "replayed";
+  if (how && response.status === 200) deliveryLine.textContent = `This answer was ${how}, without a second call of the model.`;
+  return response;
+}
+
 /** @param {boolean} busy */
 function setBusy(busy) {
+  if (form.contains(document.activeElement)) field.focus(); // A disabled button would lose the focus.
   sendButton.disabled = busy;
   stopButton.disabled = !busy;
 }
 
+/** @param {HTMLElement} paragraph @param {string} [note] */
+function addNote(paragraph, note) {
+  if (note) paragraph.append(Object.assign(document.createElement("small"), { className: "note", textContent: note }));
+}
+
 /** @param {Message} message */
-function addMessage({ id, role, text, note = "" }) {
+function addMessage({ id, role, text, note }) {
   const paragraph = document.createElement("p");
   paragraph.id = `message-${id}`;
   paragraph.className = role;
-  paragraph.textContent = text + note;
+  paragraph.textContent = text;
+  addNote(paragraph, note);
   document.getElementById(paragraph.id)?.remove(); // The history can already have a resumed answer.
   return log.appendChild(paragraph);
 }
@@ -84,6 +104,7 @@ async function readAnswer(response) {
     const event = JSON.parse(data);
     if (event.type === "start") answer = addMessage({ id: event.messageId, role: "assistant", text: "" });
     if (event.type === "text-delta") answer?.append(event.delta);
+    if (event.type === "finish" && answer) addNote(answer, event.messageMetadata?.note);
   }
 }
 
@@ -102,6 +123,7 @@ async function describe({ code, message }) {
 async function show(request) {
   setBusy(true);
   errorLine.textContent = "";
+  deliveryLine.textContent = "";
   stopResult = null;
   try {
     const response = await request.then(check);
@@ -112,17 +134,16 @@ async function show(request) {
     const error = /** @type {ReqlockError} */ (thrown);
     if (error.code === "network" || error.code === "stream_gone") return show(loadChat());
     errorLine.textContent = await describe(error);
+    deliveryLine.textContent = "";
   }
+  errorLine.classList.toggle("note", errorLine.textContent === "Stopped.");
   setBusy(false);
 }
 
 form.onsubmit = (event) => {
   event.preventDefault();
   // A second attempt needs the same ID, so that the client recognises it.
-  if (field.value !== unsent?.text) {
-    const id = crypto.getRandomValues(new Uint32Array(4)).join("-"); // randomUUID would need HTTPS.
-    unsent = { id, text: field.value };
-  }
+  if (field.value !== unsent?.text) unsent = { id: newID(), text: field.value };
   const body = JSON.stringify(unsent);
   sessionStorage.setItem(api, body);
   show(client.fetch(`${api}/messages`, { method: "POST", body }));
@@ -134,6 +155,8 @@ stopButton.onclick = () => {
     () => "The answer could not be stopped.",
   );
 };
+
+newButton.onclick = () => location.assign(`?chat=${newID()}`);
 
 field.value = unsent?.text ?? "";
 show(loadChat());

@@ -14,19 +14,20 @@ function describe({ code, message }) {
 
 /**
  * Conversation shows one chat. Render it with key={id}, because it opens the chat only once.
- * @param {{ id: string, headers?: Options["headers"] }} props
+ * @param {{ id: string, headers?: Options["headers"], onNewChat?: () => void }} props
  */
-export function Conversation({ id, headers = {} }) {
+export function Conversation({ id, headers = {}, onNewChat }) {
   const [text, setText] = useState("");
   const [busy, setBusy] = useState(true);
   const [notice, setNotice] = useState("");
   const [status, onStatus] = useState("connected");
+  const [delivery, onDelivery] = useState("");
   const latest = useRef(headers); // A token can change between renders.
   useEffect(() => {
     latest.current = headers;
   });
   const getHeaders = () => (typeof latest.current === "function" ? latest.current() : latest.current);
-  const [{ chat, connect, stop, load }] = useState(() => openChat(id, { headers: getHeaders, onStatus, onHistory }));
+  const [{ chat, connect, stop, load }] = useState(() => openChat(id, { headers: getHeaders, onStatus, onHistory, onDelivery }));
   const { messages } = useChat({ chat });
 
   // A question stays in the field, also after a reload, until the history has it.
@@ -49,6 +50,7 @@ export function Conversation({ id, headers = {} }) {
   async function show(request) {
     setBusy(true);
     setNotice("");
+    onDelivery("");
     /** @type {ReqlockError | undefined} */
     const error = await request.then(() => chat.error, (error) => error);
     if (error?.name === "AbortError") return;
@@ -88,12 +90,21 @@ export function Conversation({ id, headers = {} }) {
 
   return (
     <form onSubmit={send}>
-      <div id="log" role="log">{messages.map((m) => <p key={m.id} className={m.role}>{textOf(m)}</p>)}</div>
+      <div id="log" role="log">
+        {messages.map((m) => (
+          <p key={m.id} className={m.role}>
+            {textOf(m)}
+            {m.metadata?.note && <small className="note" style={{ display: "block" }}>{m.metadata.note}</small>}
+          </p>
+        ))}
+      </div>
+      <p id="delivery" role="status">{delivery && !notice && `This answer was ${delivery}, without a second call of the model.`}</p>
       <p id="status" role="status">{status === "retrying" && "Waiting for the server…"}</p>
       <p id="error" role="alert">{notice}</p>
       <input id="text" aria-label="Message" autoComplete="off" required value={text} onChange={(e) => setText(e.target.value)} />
       <button id="send" disabled={busy}>Send</button>
       <button id="stop" type="button" disabled={!busy} onClick={onStop}>Stop</button>
+      {onNewChat && <button id="new" type="button" onClick={onNewChat}>New chat</button>}
     </form>
   );
 }

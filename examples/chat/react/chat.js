@@ -13,12 +13,15 @@ export function textOf({ parts }) {
 
 /**
  * Call openChat once for each conversation. onHistory receives the messages that the server has saved.
+ * onDelivery reports an answer that the server sends without a second call of the model.
  * @param {string} id
- * @param {Pick<Options, "headers" | "onStatus"> & { onHistory?: (messages: SavedMessage[]) => void }} options
+ * @param {Pick<Options, "headers" | "onStatus">
+ *   & { onHistory?: (messages: SavedMessage[]) => void, onDelivery?: (how: "resumed" | "replayed") => void }} options
  */
-export function openChat(id, { headers, onStatus, onHistory }) {
+export function openChat(id, { headers, onStatus, onHistory, onDelivery }) {
   const api = `/chats/${encodeURIComponent(id)}`;
-  const client = createClient({ streamURL: `${api}/stream`, stopURL: `${api}/stop`, headers, onStatus });
+  const client = createClient({ streamURL: `${api}/stream`, stopURL: `${api}/stop`, headers, onStatus, fetch: fetchAttempt });
+  /** @type {DefaultChatTransport<UIMessage<{ note?: string }>>} A note says why an answer is incomplete. */
   const transport = new DefaultChatTransport({
     api: `${api}/messages`,
     prepareSendMessagesRequest({ messages, messageId, trigger }) {
@@ -36,6 +39,14 @@ export function openChat(id, { headers, onStatus, onHistory }) {
   const chat = new Chat({ id, transport });
   let connection = new AbortController();
 
+  /** @param {string} url @param {RequestInit} init */
+  async function fetchAttempt(url, init) {
+    const response = await fetch(url, init);
+    const how = url.endsWith("/stream") ? "resumed" : response.headers.has("Idempotency-Replayed") && "replayed";
+    if (how && response.status === 200) onDelivery?.(how);
+    return response;
+  }
+
   /** connect returns a function that disconnects. The answer continues on the server. */
   function connect() {
     connection = new AbortController();
@@ -49,11 +60,7 @@ export function openChat(id, { headers, onStatus, onHistory }) {
     /** @type {SavedMessage[]} */
     const messages = await response.json();
     signal.throwIfAborted();
-    chat.messages = messages.map(({ id, role, text, note = "" }) => ({
-      id,
-      role,
-      parts: [{ type: "text", text: text + note }],
-    }));
+    chat.messages = messages.map(({ id, role, text, note }) => ({ id, role, metadata: { note }, parts: [{ type: "text", text }] }));
     onHistory?.(messages);
   }
 

@@ -50,10 +50,12 @@ var scenarios = map[string]scenario{
 		reload(s, b)
 		call.words <- "two "
 		b.shows("hi", "one two ")
+		b.hasText("#delivery", resumed)
 		call.finish("three")
 		b.endsWith("hi", "one two three")
 		reload(s, b)
 		b.endsWith("hi", "one two three")
+		b.hasText("#delivery", "")
 	},
 	"reload before the first token": func(t *testing.T, s *site, b tab) {
 		b.say("hi")
@@ -97,6 +99,7 @@ var scenarios = map[string]scenario{
 		s.cutAfter.Store(new("tw"))
 		call.words <- "two "
 		b.shows("hi", "one two ")
+		b.hasText("#delivery", resumed)
 		require.Nil(t, s.cutAfter.Swap(new("😀"[:2])), "the proxy has not cut the event")
 		s.switchPod()
 		call.finish("😀")
@@ -134,6 +137,7 @@ var scenarios = map[string]scenario{
 			stopper.do(chromedp.Click(chromedp.CSS("#stop")))
 			for _, each := range []tab{b, second} {
 				each.until(ready + ` && document.querySelector("#error").textContent === "Stopped." && ` + last)
+				each.hasText("#delivery", "")
 			}
 		}
 		b.screenshot()
@@ -240,6 +244,45 @@ var scenarios = map[string]scenario{
 		b.endsWith("hi", "Stopped.")
 		s.untilKeysHeld(0)
 	},
+	"a lost response is replayed, and a cut answer has a note": func(t *testing.T, s *site, b tab) {
+		b.say("hi")
+		call := s.nextCall()
+		s.offline.Store(true)
+		s.proxy.CloseClientConnections()
+		call.finishWith("<b>one</b>", "length")
+		s.untilKeysHeld(0)
+		s.offline.Store(false)
+		b.endsWith("hi", "<b>one</b>"+cutByLength)
+		b.hasText("#delivery", "This answer was replayed, without a second call of the model.")
+		b.hasText("#log .note", cutByLength)
+
+		b.say("more")
+		s.nextCall().finish("two")
+		b.endsWith("hi", "<b>one</b>"+cutByLength, "more", "two")
+		b.hasText("#log .note", cutByLength) // This note comes from the history.
+		b.hasText("#delivery", "")
+	},
+	"a rejected question, and a new chat after a full context": func(t *testing.T, s *site, b tab) {
+		b.say(flagged)
+		s.nextCall()
+		b.hasText("#error", questionRejected)
+		b.say("hi")
+		long := strings.Repeat("a", contextBytes)
+		s.nextCall().finish(long)
+		b.endsWith(flagged, "hi", long)
+
+		b.say("more")
+		s.nextCall()
+		b.hasText("#error", chatTooLong)
+		b.do(chromedp.Click(chromedp.CSS("#new")))
+		s.until(func() bool { // Polling inside the page would fail during the navigation.
+			empty, _ := chromedp.Run(b.ctx, chromedp.Evaluate[bool](ready+` && !document.querySelector("#log p")`))
+			return empty
+		})
+		b.say("more")
+		s.nextCall().finish("one")
+		b.endsWith("more", "one")
+	},
 	"a rejected Stop": func(t *testing.T, s *site, b tab) {
 		s.routes.HandleFunc("POST /chats/1/stop", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusUnauthorized) })
 		begin(s, b)
@@ -248,18 +291,21 @@ var scenarios = map[string]scenario{
 	},
 }
 
-const notSent = "Your message was not sent. Please send it again."
+const (
+	notSent = "Your message was not sent. Please send it again."
+	resumed = "This answer was resumed, without a second call of the model."
+)
 
-// sendToFailingModel sends "hi", which the model rejects. Afterwards the model works again.
+// sendToFailingModel sends "hi", for which the model fails. Afterwards the model works again.
 func sendToFailingModel(s *site, b tab) {
 	s.t.Helper()
-	s.modelStatus.Store(http.StatusBadRequest)
+	s.modelFailure.Store(&wrongKey)
 	b.say("hi")
 	b.hasText("#error", "the model is unavailable")
 	b.hasText("#text", "hi")
 	s.nextCall()
 	require.Empty(s.t, s.calls, "the model was called again")
-	s.modelStatus.Store(0)
+	s.modelFailure.Store(nil)
 }
 
 // stayOffline drops all new requests, calls begin, and waits until the page has paused for three minutes.

@@ -3,7 +3,6 @@ package guides_test
 import (
 	"bytes"
 	"errors"
-	"fmt"
 	"io"
 	"log"
 	"net/http"
@@ -21,7 +20,6 @@ import (
 	"github.com/gin-gonic/gin"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"github.com/tidwall/gjson"
 
 	"github.com/reqlock/reqlock/internal/e2e/chromium"
 	"github.com/reqlock/reqlock/internal/testkit"
@@ -42,7 +40,7 @@ type site struct {
 	pods  [2]pod
 	calls chan modelCall
 
-	modelStatus atomic.Int32 // error status with which the model responds, or 0
+	modelFailure atomic.Pointer[modelError] // response to every call, or nil
 
 	proxy          *httptest.Server
 	routes         *http.ServeMux
@@ -53,15 +51,6 @@ type site struct {
 	noPods         atomic.Bool            // whether the proxy responds with its error page
 	cutAfter       atomic.Pointer[string] // bytes after which the proxy aborts one response
 }
-
-// A modelCall streams the words from its channel. The model sends no header before the first word.
-type modelCall struct {
-	prompt string // texts of the messages, as a JSON array
-	words  chan string
-}
-
-// expensive is a word for which the model reports more tokens than the monthly budget allows.
-const expensive = "expensive"
 
 func startSite(t *testing.T, path string, bundle []byte) *site {
 	s := &site{t: t, redis: redistest.Start(t), calls: make(chan modelCall, 8), routes: http.NewServeMux()}
@@ -114,49 +103,6 @@ func serve(t *testing.T, h http.Handler) *httptest.Server {
 		srv.Close()
 	})
 	return srv
-}
-
-func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
-	body, _ := io.ReadAll(r.Body)
-	call, tokens := modelCall{gjson.GetBytes(body, "messages.#.content").Raw, make(chan string, 8)}, 1
-	status := int(s.modelStatus.Load())
-	s.calls <- call
-	if status != 0 {
-		http.Error(w, `{"error":{"message":"the prompt is invalid"}}`, status)
-		return
-	}
-	w.Header().Set("Content-Type", "text/event-stream")
-	for {
-		select {
-		case word, more := <-call.words:
-			if !more {
-				fmt.Fprintf(w, `data: {"choices":[{"finish_reason":"stop"}],"usage":{"prompt_tokens":1,"completion_tokens":%d}}`+"\n\ndata: [DONE]\n\n", tokens)
-				return
-			}
-			if word == expensive {
-				tokens = 4_000_000
-			}
-			fmt.Fprintf(w, `data: {"choices":[{"delta":{"content":%q}}]}`+"\n\n", word)
-			_ = http.NewResponseController(w).Flush()
-		case <-r.Context().Done():
-			return
-		}
-	}
-}
-
-func (s *site) nextCall() (call modelCall) {
-	s.t.Helper()
-	select {
-	case call = <-s.calls:
-	case <-time.After(30 * time.Second):
-		s.t.Fatal("the model was not called")
-	}
-	return call
-}
-
-func (c modelCall) finish(word string) {
-	c.words <- word
-	close(c.words)
 }
 
 func (s *site) switchPod() { s.moves.Add(1) }

@@ -30,7 +30,7 @@ func chatStep(t *testing.T, text string) string {
 func TestChatStartsWithOneCommand(t *testing.T) {
 	testkit.Program(t, "curl", "apt-get install curl")
 	addr := redistest.FreeAddr(t)
-	shell := startShell(t, checkout, chatStep(t, "run .\n"), "serving on http://"+addr, "ADDR="+addr, "REDIS_ADDR=", "OPENAI_API_KEY=")
+	shell := startShell(t, checkout, chatStep(t, "run .\n"), "serving on http://"+addr, "ADDR="+addr, "REDIS_ADDR=", "OPENAI_API_KEY=", "OPENAI_BASE_URL=", "OPENAI_MODEL=unpriced")
 	assert.Contains(t, shell.Output(), "embedded Redis")
 	assert.Contains(t, shell.Output(), "simulated model")
 
@@ -42,14 +42,34 @@ func TestChatStartsWithOneCommand(t *testing.T) {
 
 	p := pod{shell, addr}
 	checkRetryReloadAndStop(t, p, p)
+	for _, step := range []struct{ chat, text, want string }{
+		{"flagged", "a forbidden word", questionRejected},
+		{"full", strings.Repeat("a ", 299), cutByLength},
+		{"full", "more", chatTooLong},
+	} {
+		assert.Contains(t, bodyOf(t, p.ask(t, step.chat, step.text)), step.want)
+	}
 	assert.NotRegexp(t, "WARN|ERROR|panic", shell.Output())
 }
 
 func TestChatStepsStartTwoPods(t *testing.T) {
 	step := strings.ReplaceAll(chatStep(t, "localhost:8082"), "localhost:6379", redistest.Start(t).Addr())
-	_, pods := runSteps(t, []string{step}, checkout, "OPENAI_API_KEY=")
+	_, pods := runSteps(t, []string{step}, checkout, "OPENAI_API_KEY=", "OPENAI_BASE_URL=")
 	bodyOf(t, pods[0].send(t, "ann", "POST /chats/1/messages", `{"id":"1","text":"hello"}`))
 	assert.Contains(t, bodyOf(t, pods[1].send(t, "ann", "GET /chats/1/messages", "")), "hello")
+}
+
+func TestChatStepsNameTheModel(t *testing.T) {
+	s := &site{t: t, calls: make(chan modelCall, 1)}
+	model := serve(t, http.HandlerFunc(s.serveModel))
+	addr := redistest.FreeAddr(t)
+	step := strings.ReplaceAll(chatStep(t, "OPENAI_BASE_URL="), "http://localhost:8000", model.URL)
+	shell := startShell(t, checkout, step, "serving on http://"+addr, "ADDR="+addr, "REDIS_ADDR=", "OPENAI_API_KEY=")
+	for _, question := range []string{"first", "second"} { // At a price of zero, the budget is never used up.
+		call, _ := s.exchange(pod{shell, addr}, "1", question, func(c modelCall) { c.finish(expensive) })
+		assert.Equal(t, "local", call.body.Get("model").Str)
+		assert.False(t, call.body.Get("reasoning_effort").Exists(), "other models can reject this parameter")
+	}
 }
 
 func TestChatCopyRunsWithoutTheDemo(t *testing.T) {
@@ -60,7 +80,7 @@ func TestChatCopyRunsWithoutTheDemo(t *testing.T) {
 
 	s := &site{t: t, calls: make(chan modelCall, 1)}
 	model := serve(t, http.HandlerFunc(s.serveModel))
-	env := []string{"REDIS_ADDR=" + redistest.Start(t).Addr(), "OPENAI_BASE_URL=" + model.URL}
+	env := []string{"REDIS_ADDR=" + redistest.Start(t).Addr()}
 
 	cmd := exec.Command(binary)
 	cmd.Env = env
@@ -68,7 +88,7 @@ func TestChatCopyRunsWithoutTheDemo(t *testing.T) {
 	withoutKey.WaitFor("set OPENAI_API_KEY")
 	assert.Equal(t, 1, withoutKey.ExitCode())
 
-	p := startPod(t, binary, append(env, "OPENAI_API_KEY=test")...)
+	p := startPod(t, binary, append(env, "OPENAI_BASE_URL="+model.URL)...)
 	go func() {
 		call := <-s.calls
 		call.finish("an answer")

@@ -33,8 +33,9 @@ const headers = { Authorization: "Bearer ann-token" };
 if (id === "script") Object.assign(window, openChat(id, { headers }));
 if (id === "tools") Object.assign(window, openToolChat());
 
+const openNewChat = () => location.assign("?chat=new");
 const root = createRoot(document.getElementById("root"));
 const show = (page) => flushSync(() => root.render(<StrictMode>{page}</StrictMode>));
-window.render = (headers) => show(window.chat ? <Transcript /> : <Conversation id={id} headers={headers} />);
+window.render = (headers) => show(window.chat ? <Transcript /> : <Conversation id={id} headers={headers} onNewChat={openNewChat} />);
 window.unmount = () => show(null);
 window.render(headers);

@@ -1,0 +1,154 @@
+package guides_test
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"github.com/tidwall/gjson"
+
+	"github.com/reqlock/reqlock/internal/testkit/proctest"
+)
+
+const (
+	cutByLength      = "Cut off: the answer reached the length limit."
+	chatTooLong      = "This chat is too long for the model. Start a new chat, or send a shorter message."
+	questionRejected = "The model rejected this message. Change it, or start a new chat."
+)
+
+// ask sends a question to one of Ann's chats. Equal questions have the same ID and Idempotency-Key.
+func (p pod) ask(t *testing.T, chat, text string) *http.Response {
+	t.Helper()
+	id := fmt.Sprintf("%.20x", text)
+	return p.send(t, "ann", "POST /chats/"+chat+"/messages", fmt.Sprintf(`{"id":%q,"text":%q}`, id, text), "Idempotency-Key", id)
+}
+
+// exchange sends a question, and lets answer control the model. It returns the call, and the events up to their end or an abort.
+func (s *site) exchange(p pod, chat, text string, answer func(modelCall)) (modelCall, string) {
+	s.t.Helper()
+	calls := make(chan modelCall, 1)
+	go func() {
+		select {
+		case call := <-s.calls:
+			answer(call)
+			calls <- call
+		case <-s.t.Context().Done():
+		}
+	}()
+	resp := p.ask(s.t, chat, text)
+	events, _ := io.ReadAll(resp.Body)
+	require.Equal(s.t, http.StatusOK, resp.StatusCode, "%s", events)
+	return <-calls, string(events)
+}
+
+// startChatPod starts one pod with an embedded Redis, and a model that needs no key.
+func startChatPod(t *testing.T, env ...string) (*site, pod) {
+	s := &site{t: t, calls: make(chan modelCall, 8)}
+	model := serve(t, http.HandlerFunc(s.serveModel))
+	t.Cleanup(func() { assert.Empty(t, s.calls, "the model was called too often") })
+	return s, startPod(t, buildExample(t, "chat"), append(env, "OPENAI_BASE_URL="+model.URL)...)
+}
+
+func TestChatExplainsHowAnAnswerEnded(t *testing.T) {
+	s, p := startChatPod(t, "OPENAI_API_KEY=test")
+	for i, end := range []struct{ text, reason, note string }{
+		{"whole", "stop", ""},
+		{"whole", "eos", ""},
+		{refusal, "stop", ""},
+		{"half", "length", cutByLength},
+		{"", "length", cutByLength}, // A model can spend all tokens on reasoning.
+		{"half", "content_filter", "Cut off by the provider's content filter."},
+		{"half", "insufficient_system_resource", "Cut off: the model ended its answer early."},
+		{"", "tool_calls", "Cut off: the model ended its answer early."},
+		{"", "stop", "The model sent no text."},
+	} {
+		chat := fmt.Sprint(i)
+		_, events := s.exchange(p, chat, "hi", func(c modelCall) { c.finishWith(end.text, end.reason) })
+		assert.Contains(t, events, fmt.Sprintf(`"delta":%q`, end.text), end)
+		assert.Contains(t, events, fmt.Sprintf(`{"messageMetadata":{"note":%q},"type":"finish"}`, end.note), end)
+		saved := gjson.Get(bodyOf(t, p.send(t, "ann", "GET /chats/"+chat+"/messages", "")), "1")
+		assert.Equal(t, end.text, saved.Get("text").Str, end)
+		assert.Equal(t, end.note, saved.Get("note").Str, end)
+
+		assert.Equal(t, events, bodyOf(t, p.ask(t, chat, "hi")), "a retry must get the same events")
+	}
+
+	_, events := s.exchange(p, "broken", "hi", func(c modelCall) { c.finishWith("half", "") })
+	assert.NotContains(t, events, "finish")
+	assert.Contains(t, bodyOf(t, p.send(t, "ann", "GET /chats/broken/messages", "")), `"note":"Incomplete."`)
+}
+
+func TestChatOmitsUnansweredQuestionsFromThePrompt(t *testing.T) {
+	s, p := startChatPod(t, "OPENAI_API_KEY=test")
+	s.exchange(p, "1", "first", func(c modelCall) { c.finish("one") })
+	assert.Contains(t, bodyOf(t, p.ask(t, "1", flagged)), questionRejected)
+	s.nextCall()
+	s.exchange(p, "1", "filtered", func(c modelCall) { c.finishWith("", "content_filter") })
+	call, _ := s.exchange(p, "1", "last", func(c modelCall) { c.finish("two") })
+	assert.Equal(t, `["first","one","last"]`, call.prompt)
+}
+
+func TestChatExplainsAndLogsTheErrorsOfProviders(t *testing.T) {
+	const unavailable = "the model is unavailable"
+	s, p := startChatPod(t, "OPENAI_API_KEY=test")
+	for i, failure := range []struct {
+		modelError
+		logged, shown string
+	}{
+		{fullContext, "5052 tokens", chatTooLong},
+		{modelError{400, `{"error":{"message":"Input tokens exceed the configured limit","code":"context_length_exceeded"}}`}, "configured limit", chatTooLong},
+		{modelError{400, `{"object":"error","message":"This model's maximum context length is 2048 tokens"}`}, "2048 tokens", chatTooLong},
+		{modelError{400, `{"error":"The initial prompt is greater than the context length"}`}, "initial prompt", chatTooLong},
+		{modelError{429, `{"error":{"message":"Request too large for this model on tokens per min","code":"rate_limit_exceeded"}}`}, "tokens per min", chatTooLong},
+		{modelError{413, "<h1>413 Request Entity Too Large</h1>\nforged line"}, `</h1>\nforged line`, chatTooLong},
+		{modelError{200, `data: {"error":{"message":"The context window has 1024 tokens"}}` + "\n\n"}, "1024 tokens", chatTooLong},
+		{invalidPrompt, "invalid_prompt", questionRejected},
+		{wrongKey, "invalid_api_key", unavailable},
+		{modelError{429, `{"error":{"message":"Rate limit reached","code":"rate_limit_exceeded"}}`}, "Rate limit reached", unavailable},
+		{modelError{200, ""}, "unexpected EOF", unavailable},
+	} {
+		s.modelFailure.Store(&failure.modelError)
+		resp := p.ask(t, fmt.Sprint(i), "hi")
+		s.nextCall()
+		assert.JSONEq(t, fmt.Sprintf(`{"error":{"message":%q}}`, failure.shown), bodyOf(t, resp), failure.body)
+		assert.Equal(t, failure.shown == unavailable, resp.StatusCode == http.StatusInternalServerError, failure.body)
+		p.WaitFor(failure.logged)
+	}
+}
+
+func TestChatDefaultsToAModelWithoutReasoning(t *testing.T) {
+	s, p := startChatPod(t)
+	call, _ := s.exchange(p, "1", "hi", func(c modelCall) { c.finish("one") })
+	assert.Equal(t, "gpt-6-luna", call.body.Get("model").Str)
+	assert.Equal(t, "none", call.body.Get("reasoning_effort").Str)
+}
+
+func TestChatChargesThePricesOfItsEnvironment(t *testing.T) {
+	// An expensive answer costs 3.00 of the 5.00 in the budget.
+	s, p := startChatPod(t, "OPENAI_MODEL=other", "OPENAI_INPUT_PRICE=9", "OPENAI_OUTPUT_PRICE=0.25")
+	s.exchange(p, "1", "first", func(c modelCall) { c.finish(expensive) })
+	s.exchange(p, "1", "second", func(c modelCall) { c.finish(expensive) })
+	assert.Contains(t, bodyOf(t, p.ask(t, "1", "third")), "insufficient_quota")
+}
+
+func TestChatDoesNotStartWithoutValidPrices(t *testing.T) {
+	for env, variable := range map[string]string{
+		"OPENAI_MODEL=other":                           "OPENAI_INPUT_PRICE",
+		"OPENAI_INPUT_PRICE=1":                         "OPENAI_OUTPUT_PRICE",
+		"OPENAI_INPUT_PRICE=0,5 OPENAI_OUTPUT_PRICE=1": "OPENAI_INPUT_PRICE",
+		"OPENAI_INPUT_PRICE=1 OPENAI_OUTPUT_PRICE=-1":  "OPENAI_OUTPUT_PRICE",
+		"OPENAI_INPUT_PRICE=NaN OPENAI_OUTPUT_PRICE=1": "OPENAI_INPUT_PRICE",
+		"OPENAI_INPUT_PRICE=Inf OPENAI_OUTPUT_PRICE=1": "OPENAI_INPUT_PRICE",
+	} {
+		cmd := exec.Command(buildExample(t, "chat"))
+		cmd.Env = append(strings.Fields(env), "OPENAI_BASE_URL=http://localhost:0", "ADDR=localhost:0")
+		process := proctest.Start(t, cmd)
+		process.WaitFor("set " + variable)
+		assert.Equal(t, 1, process.ExitCode(), env)
+	}
+}
