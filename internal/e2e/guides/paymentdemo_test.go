@@ -14,9 +14,9 @@ import (
 
 func TestPaymentDemoButtonsShowEachRequestAndOneCharge(t *testing.T) {
 	chromium.Parallel(t)
-	b := tab{t, chromium.Tab(t)}
 	demo := startPod(t, buildExample(t, "payments"), "TMPDIR="+demoTempDir(t), "PATH="+os.Getenv("PATH"))
 	defer demo.shutDown(t)
+	b := tab{t, chromium.Tab(t)}
 	b.do(chromedp.Navigate("http://" + demo.addr))
 	b.until(`!!document.querySelector("#demo")`)
 
