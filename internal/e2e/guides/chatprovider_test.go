@@ -43,6 +43,7 @@ func (s *site) exchange(p pod, chat, text string, answer func(modelCall)) (model
 	resp := p.ask(s.t, chat, text)
 	events, _ := io.ReadAll(resp.Body)
 	require.Equal(s.t, http.StatusOK, resp.StatusCode, "%s", events)
+	s.until(func() bool { return len(calls) == 1 })
 	return <-calls, string(events)
 }
 
