@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/examples/chatserver/demomodel"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 )
@@ -57,7 +58,10 @@ func TestOnlyTheBusySessionIsRejected(t *testing.T) {
 
 func TestPodsAnswerASessionSequentially(t *testing.T) {
 	t.Parallel()
-	const n = 100
+	n := 12
+	if testkit.Full {
+		n = 100 // On a busy machine, Redis needs more than the default timeout for this burst.
+	}
 	srv, model, pods := startService(t, 3, "-wait", "1m")
 	pending := make(map[call]<-chan response)
 	for i := range n {
