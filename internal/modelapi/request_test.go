@@ -213,10 +213,11 @@ func FuzzReadRequest(f *testing.F) {
 		f.Add([]byte(streamed(body)))
 	}
 	f.Add([]byte(`{"model":"m"}`))
+	f.Add([]byte(`{"messages":[`))
 	f.Fuzz(func(t *testing.T, body []byte) {
 		r, ok := modelapi.ReadRequest(post("/"), body)
 		if !ok {
-			require.EqualExportedValues(t, modelapi.Request{}, r)
+			require.EqualExportedValues(t, modelapi.Request{HasPrompt: r.HasPrompt}, r) // A truncated body can have a prompt.
 			require.Equal(t, string(body), withUsage(t, post("/completions"), string(body)))
 			return
 		}
