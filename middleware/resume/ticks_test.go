@@ -61,28 +61,28 @@ func TestNoClientWaitsBehindATick(t *testing.T) {
 		time.Sleep(time.Second)
 		link.Delay(0, roundTrip)
 
-		// took returns the duration of a request that starts at an offset after a tick of all calls.
-		took := func(offset time.Duration, h http.Handler, r *http.Request) time.Duration {
-			time.Sleep(time.Second - time.Since(epoch)%time.Second + offset)
+		// took returns the duration of a request that starts just after a tick of all calls.
+		took := func(h http.HandlerFunc, r *http.Request) time.Duration {
+			time.Sleep(time.Second - time.Since(epoch)%time.Second + time.Millisecond)
 			start := time.Now()
-			h.ServeHTTP(httptest.NewRecorder(), r)
+			h(httptest.NewRecorder(), r)
 			return time.Since(start)
 		}
+		var warmUp sync.WaitGroup // opens the connections, and loads the script of a Stop
+		for range 3 {
+			warmUp.Go(func() { took(g.Stop, request(http.MethodPost, "none", "m")) })
+		}
+		warmUp.Wait()
+
 		short := httplock.Wrap(g)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Content-Type", "text/event-stream")
 			_, _ = io.WriteString(w, "data: x\n\n")
 		}))
-		message := func(offset time.Duration) time.Duration {
-			return took(offset, short, request(http.MethodPost, "new", offset.String()))
+		for i := range 3 { // The scheduler decides the order of a message's concurrent calls.
+			assert.Equal(t, 2*roundTrip, took(short.ServeHTTP, request(http.MethodPost, "new", fmt.Sprint(i))), "a whole message")
 		}
-		message(0) // opens the connections
-		assert.Equal(t, message(tick*3/4), message(time.Millisecond), "a whole message")
-		assert.Equal(t, roundTrip, took(time.Millisecond, http.HandlerFunc(g.Resume), request(http.MethodGet, "none", "m")), "a reload")
-		stop := func(offset time.Duration) time.Duration {
-			return took(offset, http.HandlerFunc(g.Stop), request(http.MethodPost, "none", "m"))
-		}
-		stop(0) // loads the script
-		assert.Equal(t, stop(tick*3/4), stop(time.Millisecond), "a Stop")
+		assert.Equal(t, roundTrip, took(g.Resume, request(http.MethodGet, "none", "m")), "a reload")
+		assert.Equal(t, roundTrip, took(g.Stop, request(http.MethodPost, "none", "m")), "a Stop")
 	})
 }
 
