@@ -26,8 +26,8 @@ type Request struct {
 }
 
 // ReadRequest reads body, which is the body of r. It returns false if the body belongs to no
-// known API. The Request then has only the model, because such a request still needs a price.
-// The Request refers to body and does not copy it.
+// known API. The Request then has only HasPrompt and the model, because such a request still needs
+// a price. The Request refers to body and does not copy it.
 //
 // Servers disagree about duplicate members, so every text counts and the largest limit applies.
 // The members of all APIs count, so a member of another API cannot hide the real prompt.
