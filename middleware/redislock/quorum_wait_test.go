@@ -175,3 +175,20 @@ func TestQuorumComparesWorkWithTheLocalHolder(t *testing.T) {
 		require.ErrorIs(t, context.Cause(lease.Context()), lock.ErrInterrupted)
 	})
 }
+
+// The interrupt is still on its way to one master when the call is cancelled.
+func TestQuorumCancelledCallDoesNotInterruptTheNextHolder(t *testing.T) {
+	onServers(t, 3, func(t *testing.T, q fakes) {
+		l, peer := q.open(), q.peer()
+		held := acquire(t, peer, "key", lock.Options{})
+		settle()
+		q[2].delay(20 * time.Millisecond)
+		ctx, cancel := context.WithCancel(t.Context())
+		interrupter := startWaiter(ctx, l, lock.Options{Interrupt: true})
+		cancel()
+		require.ErrorIs(t, (<-interrupter).err, context.Canceled)
+
+		release(t, held)
+		requireAlive(t, acquire(t, peer, "key", lock.Options{TTL: time.Second}), time.Second)
+	})
+}

@@ -77,8 +77,9 @@ func (a *attempt) run(ctx context.Context, maxWait time.Duration) (r acquireResu
 	}
 	a.rollBack(ctx)
 	held := q.Blocks(a.votes.count(no))
-	if held && !ls.isTry && ls.mustInterrupt() {
-		_, _ = q.interrupt(ctx, &ls.keys) // the next attempt repeats a failed interrupt
+	if held && !ls.isTry && ls.mustInterrupt() && ctx.Err() == nil {
+		// No command may outlive a cancelled call. The next attempt repeats a failed interrupt.
+		_, _ = q.interrupt(context.WithoutCancel(ctx), &ls.keys)
 	}
 	switch voted := a.votes.count(known); {
 	case ctx.Err() != nil || err != nil:
