@@ -1,6 +1,7 @@
 package resume_test
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"net/http"
@@ -37,11 +38,6 @@ func TestNoClientWaitsBehindATick(t *testing.T) {
 		g, err := middleware.NewGuard(memlock.New(), key, middleware.WithWait(time.Minute),
 			middleware.WithResume(resume.New(sitetest.OpenLinkedLocks(t, link)), user))
 		require.NoError(t, err)
-		request := func(method, chat, message string) *http.Request {
-			r := httptest.NewRequest(method, "/?message="+message, nil)
-			r.Header = http.Header{"User": {"ann"}, "Chat": {chat}, "Idempotency-Key": {message}}
-			return r
-		}
 		var streams sync.WaitGroup
 		defer streams.Wait()
 		done := make(chan struct{})
@@ -55,7 +51,7 @@ func TestNoClientWaitsBehindATick(t *testing.T) {
 		}))
 		for i := range 2 * chats { // The second message of each chat waits.
 			streams.Go(func() {
-				endless.ServeHTTP(httptest.NewRecorder(), request(http.MethodPost, fmt.Sprint(i%chats), fmt.Sprint(i)))
+				endless.ServeHTTP(httptest.NewRecorder(), messageRequest(http.MethodPost, fmt.Sprint(i%chats), fmt.Sprint(i)))
 			})
 		}
 		time.Sleep(time.Second)
@@ -68,22 +64,71 @@ func TestNoClientWaitsBehindATick(t *testing.T) {
 			h(httptest.NewRecorder(), r)
 			return time.Since(start)
 		}
-		var warmUp sync.WaitGroup // opens the connections, and loads the script of a Stop
-		for range 3 {
-			warmUp.Go(func() { took(g.Stop, request(http.MethodPost, "none", "m")) })
-		}
-		warmUp.Wait()
-
 		short := httplock.Wrap(g)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Content-Type", "text/event-stream")
 			_, _ = io.WriteString(w, "data: x\n\n")
 		}))
-		for i := range 3 { // The scheduler decides the order of a message's concurrent calls.
-			assert.Equal(t, 2*roundTrip, took(short.ServeHTTP, request(http.MethodPost, "new", fmt.Sprint(i))), "a whole message")
+		var warmUp sync.WaitGroup // opens the connections, and loads the script of a Stop
+		for i := range 3 {
+			warmUp.Go(func() { took(short.ServeHTTP, messageRequest(http.MethodPost, fmt.Sprint("warm", i), "m")) })
+			warmUp.Go(func() { took(g.Stop, messageRequest(http.MethodPost, "none", "m")) })
 		}
-		assert.Equal(t, roundTrip, took(g.Resume, request(http.MethodGet, "none", "m")), "a reload")
-		assert.Equal(t, roundTrip, took(g.Stop, request(http.MethodPost, "none", "m")), "a Stop")
+		warmUp.Wait()
+
+		for i := range 3 { // The scheduler decides the order of a message's concurrent calls.
+			assert.Equal(t, 2*roundTrip, took(short.ServeHTTP, messageRequest(http.MethodPost, "new", fmt.Sprint(i))), "a whole message")
+		}
+		assert.Equal(t, roundTrip, took(g.Resume, messageRequest(http.MethodGet, "none", "m")), "a reload")
+		assert.Equal(t, roundTrip, took(g.Stop, messageRequest(http.MethodPost, "none", "m")), "a Stop")
 	})
+}
+
+// A waiting message checks for its Stop when it arrives, and then on each tick. Here the checks of
+// all messages take longer than a whole stream.
+func TestChecksForStopsDelayNoAppend(t *testing.T) {
+	const waiting, roundTrip, duration = 640, 20 * time.Millisecond, 300 * time.Millisecond
+	for name, waited := range map[string]time.Duration{"on arrival": 0, "on a tick": time.Second} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				link := newLink(t)
+				g, err := middleware.NewGuard(memlock.New(), key, middleware.WithWait(time.Minute), middleware.WithMaxQueue(waiting),
+					middleware.WithResume(resume.New(sitetest.OpenLinkedLocks(t, link)), user))
+				require.NoError(t, err)
+				stream := func(ctx context.Context, chat, message string, d time.Duration) {
+					httplock.Wrap(g)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+						w.Header().Set("Content-Type", "text/event-stream")
+						_, _ = io.WriteString(w, "data: x\n\n")
+						time.Sleep(d)
+					})).ServeHTTP(httptest.NewRecorder(), messageRequest(http.MethodPost, chat, message).WithContext(ctx))
+				}
+				var streams sync.WaitGroup
+				defer streams.Wait()
+				ctx, cancel := context.WithCancel(t.Context())
+				defer cancel()
+				streams.Go(func() { stream(ctx, "busy", "first", 4*time.Second) })
+				time.Sleep(time.Second)
+				for i := range waiting {
+					streams.Go(func() {
+						time.Sleep(time.Second - waited)
+						stream(ctx, "busy", fmt.Sprint(i), 0)
+					})
+				}
+				time.Sleep(time.Second - time.Millisecond)
+				link.Delay(0, roundTrip)
+
+				time.Sleep(2 * time.Millisecond) // The checks have just begun.
+				start := time.Now()
+				stream(ctx, "free", "m", duration)
+				assert.LessOrEqual(t, time.Since(start), duration+3*roundTrip, "a new connection, the opening append and the last one")
+			})
+		})
+	}
+}
+
+func messageRequest(method, chat, message string) *http.Request {
+	r := httptest.NewRequest(method, "/?message="+message, nil)
+	r.Header = http.Header{"User": {"ann"}, "Chat": {chat}, "Idempotency-Key": {message}}
+	return r
 }
 
 // busyMoments returns the number of moments in one second at which running streams send commands.

@@ -35,8 +35,10 @@ const (
 	OpCheckQuota
 	OpSettle
 	OpRenewReservation
-	OpPeriodicLog // appends and checks for Stops that share a tick
-	OpAwaitedLog  // the same commands if they delay a request
+	OpAwaitedWrite // writes of package resume that delay a request
+	OpPeriodicWrite
+	OpAwaitedCheck // checks for Stops, which must not delay a write
+	OpPeriodicCheck
 	OpReadLog
 	OpSyncSlots
 	opPatient // see SendPatiently

@@ -31,13 +31,9 @@ const (
 	// server's work for all concurrent round trips well below the timeout.
 	maxRecordBatch, maxQuotaBatch = 8, 32
 
-	// Package resume uses logConns connections for periodic calls, and as many for reads.
+	// Each queue of package resume has logConns connections.
 	// Small batches keep busy streams from delaying the commands of locks.
 	logConns, maxLogBatch, maxLaggingLogBatch = 2, 16, 256
-
-	// The periodic calls of all streams arrive at once, so calls that delay a request have their own
-	// connections. A new message concurrently checks for its Stop, registers as the holder and opens its log.
-	awaitedLogConns = 3
 
 	// Each pool of package slots sends one command at a time.
 	slotConns, maxSlotBatch = 2, 8
@@ -104,9 +100,11 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	addBatcher(record, limit, maxRecordBatch, OpPutRecord, OpDropRecord)
 	addBatcher(quota, limit, maxQuotaBatch, OpReserve, OpCheckQuota)
 	addBatcher(quota, limit, maxQuotaBatch, OpSettle, OpRenewReservation)
-	logs := e.WithHooks(e.NewClient(2*logConns + awaitedLogConns))
-	for op, conns := range map[Op]int{OpPeriodicLog: logConns, OpAwaitedLog: awaitedLogConns, OpReadLog: logConns} {
-		addBatcher(logs, conns, maxLogBatch, op)
+	// The periodic calls of all streams arrive at once, so calls that delay a request have their own queues.
+	logOps := []Op{OpAwaitedWrite, OpPeriodicWrite, OpAwaitedCheck, OpPeriodicCheck, OpReadLog}
+	logs := e.WithHooks(e.NewClient(len(logOps) * logConns))
+	for _, op := range logOps {
+		addBatcher(logs, logConns, maxLogBatch, op)
 		srv.batchers[op].laggingSize = maxLaggingLogBatch
 	}
 	addBatcher(e.WithHooks(e.NewClient(slotConns)), slotConns, maxSlotBatch, OpSyncSlots)

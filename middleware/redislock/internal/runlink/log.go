@@ -51,13 +51,11 @@ func (s logStore) do(ctx context.Context, op node.Op, key string, build node.Bui
 
 func (s logStore) maxWait() time.Duration { return max(maxQueueWait, s.router.Env.Timeouts.Call) }
 
-// opFor keeps a call that delays a request out of the queue of the periodic calls.
-func opFor(awaited bool) node.Op {
-	if awaited {
-		return node.OpAwaitedLog
-	}
-	return node.OpPeriodicLog
-}
+// The queue of a call depends on whether a request waits for it.
+var (
+	writeOps = map[bool]node.Op{true: node.OpAwaitedWrite, false: node.OpPeriodicWrite}
+	checkOps = map[bool]node.Op{true: node.OpAwaitedCheck, false: node.OpPeriodicCheck}
+)
 
 func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (read bool, err error) {
 	latest, stream, archive, marker := s.keys(id)
@@ -68,7 +66,7 @@ func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (rea
 	for _, data := range u.Entries {
 		args = append(args, data)
 	}
-	op := opFor(u.Open || u.Running == 0)
+	op := writeOps[u.Open || u.Running == 0]
 	c := &node.Call{Op: op, Key: stream, Build: func(*node.Call) wire.Command { return appendScript.Command(args...) }}
 	err = s.router.Renew(ctx, s.maxWait(), u.Until, c, func(error) bool { return !u.Until.IsZero() })
 	if c.Reply == int64(-1) {
@@ -138,7 +136,7 @@ func (s logStore) stopKeys(id runs.MessageID) (stops, holder string) {
 
 func (s logStore) Stop(ctx context.Context, id runs.MessageID, keep time.Duration) (held bool, err error) {
 	stops, holder := s.stopKeys(id)
-	c, err := s.do(ctx, node.OpAwaitedLog, stops, func(*node.Call) wire.Command {
+	c, err := s.do(ctx, node.OpAwaitedWrite, stops, func(*node.Call) wire.Command {
 		return stopScript.Command(stops, holder, id.Name, wire.Millis(keep), maxStops)
 	})
 	return c.Reply == int64(1), err
@@ -146,7 +144,7 @@ func (s logStore) Stop(ctx context.Context, id runs.MessageID, keep time.Duratio
 
 func (s logStore) Stopped(ctx context.Context, id runs.MessageID, awaited bool) (bool, error) {
 	key, _ := s.stopKeys(id)
-	stops, err := s.get(ctx, opFor(awaited), key)
+	stops, err := s.get(ctx, checkOps[awaited], key)
 	return strings.Contains(stops, id.Name+" "), err
 }
 
@@ -168,7 +166,7 @@ type holding struct {
 func (h *holding) Renew() (notified bool, err error) {
 	stops, holder := h.store.stopKeys(h.id)
 	first := h.inbox == nil
-	c, err := h.store.do(context.Background(), opFor(first), stops, func(c *node.Call) wire.Command {
+	c, err := h.store.do(context.Background(), writeOps[first], stops, func(c *node.Call) wire.Command {
 		if h.inbox != c.Server.Inbox {
 			h.inbox.Unregister(h.token)
 			h.inbox = c.Server.Inbox
@@ -189,7 +187,7 @@ func (h *holding) Renew() (notified bool, err error) {
 func (h *holding) End() {
 	h.inbox.Unregister(h.token)
 	_, holder := h.store.stopKeys(h.id)
-	_, _ = h.store.do(context.Background(), node.OpAwaitedLog, holder, func(c *node.Call) wire.Command {
+	_, _ = h.store.do(context.Background(), node.OpAwaitedWrite, holder, func(c *node.Call) wire.Command {
 		return wire.Command{Args: []any{"del", c.Key}}
 	})
 }
