@@ -75,7 +75,8 @@ func (w warning) Bypass(problems *degrade.Reporter) {
 // the response, because it would corrupt any other one.
 func (h *handlers) forwarded(outer *handlers) bool {
 	compressed := h.c.Request.Header["Accept-Encoding"] != nil && h.c.Writer.Header()["Content-Encoding"] != nil
-	return outer.restartedAt(h.chain, h.index) && outer.shared != nil && !compressed
+	restarted := outer.restartedAt(h.chain, h.index) || (!knownGin && h.route != outer.route)
+	return restarted && outer.shared != nil && !compressed
 }
 
 // restartedAt reports whether a handler inside the guard can have reached the position only

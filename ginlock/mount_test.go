@@ -153,6 +153,19 @@ func TestForwardedResponseIsReplayed(t *testing.T) {
 	}
 }
 
+func TestForwardedResponseIsReplayedOnAnUnknownGin(t *testing.T) {
+	ginlock.ForgetGin(t)
+	router := gin.New()
+	router.Use(ginlock.New(memlock.New(), keyfuncs.Const("order"), middleware.WithReplay(replay.New(nil, time.Minute))))
+	router.POST("/v1", forwardTo(router, "/v2"))
+	var runs atomic.Int32
+	router.POST("/v2", func(c *gin.Context) { c.String(http.StatusCreated, "run %d", runs.Add(1)) })
+	srv := sitetest.Serve(t, router, false)
+	for range 2 {
+		assert.Equal(t, "run 1", sitetest.Post(srv.Client(), srv.URL+"/v1", sitetest.Set("Idempotency-Key", "k")).Text)
+	}
+}
+
 // A slowCommit notes whether Header is called during WriteHeader, which net/http does not allow.
 type slowCommit struct {
 	*httptest.ResponseRecorder
