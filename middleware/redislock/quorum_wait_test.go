@@ -192,3 +192,22 @@ func TestQuorumCancelledCallDoesNotInterruptTheNextHolder(t *testing.T) {
 		requireAlive(t, acquire(t, peer, "key", lock.Options{TTL: time.Second}), time.Second)
 	})
 }
+
+// The interrupt waits for its connection, which the interrupt of another key occupies.
+func TestQuorumCancelledCallDropsItsUnsentInterrupt(t *testing.T) {
+	onServers(t, 3, func(t *testing.T, q fakes) {
+		l := q.open()
+		held := acquire(t, q.peer(), "key", lock.Options{TTL: time.Second})
+		settle()
+		q.each(func(f *fake) { f.delay(20 * time.Millisecond) })
+		ctx, cancel := context.WithTimeout(t.Context(), 25*time.Millisecond)
+		defer cancel()
+		interrupter := startWaiter(ctx, l, lock.Options{Interrupt: true})
+		time.Sleep(15 * time.Millisecond)
+		_, err := l.Interrupt(t.Context(), "other")
+		require.NoError(t, err)
+
+		require.ErrorIs(t, (<-interrupter).err, context.DeadlineExceeded)
+		requireAlive(t, held, time.Second)
+	})
+}

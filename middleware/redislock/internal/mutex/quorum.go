@@ -82,7 +82,7 @@ func (q *quorumBackend) cleaning(ls *lease) (cleanups []<-chan struct{}) {
 	return cleanups
 }
 
-// interrupt waits for all members, because a late command would hit the next holder.
+// interrupt waits for all sent commands, even after ctx ends, because a late one would hit the next holder.
 func (q *quorumBackend) interrupt(ctx context.Context, keys *keyNames) (bool, error) {
 	vs := q.poll(ctx, q.Env.Timeouts.Call, ballot{
 		call:   func(int) *node.Call { return keys.interruptCall(q.Env) },
@@ -134,6 +134,7 @@ type ballot struct {
 	call   func(member int) *node.Call // a nil call skips the member
 	parse  func(*vote)                 // decodes a successful call
 	enough func(votes) bool            // true ends the poll early
+	quit   <-chan struct{}             // optional; ends the poll early
 	after  func(*node.Call)            // optional; runs for each call, even after the poll has ended
 }
 
@@ -147,8 +148,8 @@ type vote struct {
 // votes are indexed by member. An entry is nil if the call was skipped or is still running.
 type votes []*vote
 
-// poll collects votes until they are enough, all have arrived or ctx is done. Commands
-// that have been sent by then run to their end, and the others are cancelled.
+// poll collects votes until they are enough, all have arrived or b.quit is closed. Commands that
+// have been sent run to their end. The others are cancelled when the poll or ctx ends.
 func (q *quorumBackend) poll(ctx context.Context, maxWait time.Duration, b ballot) votes {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -163,7 +164,7 @@ func (q *quorumBackend) poll(ctx context.Context, maxWait time.Duration, b ballo
 			if v.Err == nil && !known(v) {
 				_ = v.RejectReply(ctx) // stored in v.Err
 			}
-		case <-ctx.Done():
+		case <-b.quit:
 			return vs
 		}
 	}

@@ -65,7 +65,7 @@ func (q *quorumBackend) checkBreakers() error {
 
 func (a *attempt) run(ctx context.Context, maxWait time.Duration) (r acquireResult, err error) {
 	q, ls := a.quorum, a.lease
-	a.votes = q.poll(ctx, maxWait, ballot{call: a.acquireCall, parse: parseAcquireVote, enough: q.acquireDecided, after: func(c *node.Call) {
+	a.votes = q.poll(ctx, maxWait, ballot{call: a.acquireCall, parse: parseAcquireVote, enough: q.acquireDecided, quit: ctx.Done(), after: func(c *node.Call) {
 		if !c.Uncertain {
 			a.members.inFlight.Add(-1)
 		}
@@ -78,8 +78,7 @@ func (a *attempt) run(ctx context.Context, maxWait time.Duration) (r acquireResu
 	a.rollBack(ctx)
 	held := q.Blocks(a.votes.count(no))
 	if held && !ls.isTry && ls.mustInterrupt() && ctx.Err() == nil {
-		// No command may outlive a cancelled call. The next attempt repeats a failed interrupt.
-		_, _ = q.interrupt(context.WithoutCancel(ctx), &ls.keys)
+		_, _ = q.interrupt(ctx, &ls.keys) // the next attempt repeats a failed interrupt
 	}
 	switch voted := a.votes.count(known); {
 	case ctx.Err() != nil || err != nil:
