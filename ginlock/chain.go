@@ -70,12 +70,15 @@ func (w warning) Bypass(problems *degrade.Reporter) {
 	problems.ReportInBackground(degrade.Problem{Feature: degrade.Guard, Cause: w.cause, Message: w.message}, nil)
 }
 
+// enteredKey marks a request on an unknown gin, until router.HandleContext clears gin's values.
+const enteredKey = "reqlock.entered"
+
 // forwarded reports whether router.HandleContext has restarted the chain inside the outer guard,
 // and has replaced a writer that the outer guard needs. A compressor that has started again keeps
 // the response, because it would corrupt any other one.
 func (h *handlers) forwarded(outer *handlers) bool {
 	compressed := h.c.Request.Header["Accept-Encoding"] != nil && h.c.Writer.Header()["Content-Encoding"] != nil
-	restarted := outer.restartedAt(h.chain, h.index) || (!knownGin && h.route != outer.route)
+	restarted := outer.restartedAt(h.chain, h.index) || (!knownGin && !h.c.GetBool(enteredKey))
 	return restarted && outer.shared != nil && !compressed
 }
 

@@ -37,7 +37,7 @@ func Wrap(g *middleware.Guard) gin.HandlerFunc {
 		defer hideHeadersOnAbort(c)
 		writer, request := c.Writer, c.Request
 		chain, index, last := position(c)
-		next := &handlers{c: c, chain: chain, index: index, route: c.FullPath()}
+		next := &handlers{c: c, chain: chain, index: index}
 		next.request = newRequest(context.WithValue(request.Context(), handlersKey{c}, next), c)
 		defer func() {
 			c.Writer, c.Request, next.c = writer, next.requestAfter(request), nil
@@ -60,6 +60,7 @@ func Wrap(g *middleware.Guard) gin.HandlerFunc {
 			return
 		}
 		if !knownGin {
+			c.Set(enteredKey, true)
 			g.Serve(c.Writer, next.request, unknownGin)
 		}
 		if last {
@@ -105,7 +106,6 @@ type handlers struct {
 	c          *gin.Context // nil after the guard has returned, because gin reuses it
 	chain      uintptr      // with index, the position of the guard
 	index      int
-	route      string        // reveals a forward if the position is unknown
 	request    *http.Request // the request that the guard receives
 	given      givenRequest
 	client     client

@@ -157,9 +157,14 @@ func TestForwardedResponseIsReplayedOnAnUnknownGin(t *testing.T) {
 	ginlock.ForgetGin(t)
 	router := gin.New()
 	router.Use(ginlock.New(memlock.New(), keyfuncs.Const("order"), middleware.WithReplay(replay.New(nil, time.Minute))))
-	router.POST("/v1", forwardTo(router, "/v2"))
 	var runs atomic.Int32
-	router.POST("/v2", func(c *gin.Context) { c.String(http.StatusCreated, "run %d", runs.Add(1)) })
+	router.POST("/:version", func(c *gin.Context) {
+		if c.Param("version") == "v1" {
+			forwardTo(router, "/v2")(c)
+			return
+		}
+		c.String(http.StatusCreated, "run %d", runs.Add(1))
+	})
 	srv := sitetest.Serve(t, router, false)
 	for range 2 {
 		assert.Equal(t, "run 1", sitetest.Post(srv.Client(), srv.URL+"/v1", sitetest.Set("Idempotency-Key", "k")).Text)
