@@ -90,3 +90,12 @@ test("a program for 0.7.0", async (t) => {
     });
   }
 });
+
+test("a program for 0.8.0", async (t) => {
+  await t.test("a chat page shows why the model rejected a question, without a retry", async (t) => {
+    const rejection = json(400, { error: { message: "This chat is too long." } });
+    const ask = (client) => client.fetch(`${site}/messages`, post).then(reqlock.check).catch(({ message }) => message);
+    const { value, requests } = await simulate(t, [rejection], ask, chat);
+    assert.deepEqual([value, requests.length], ["This chat is too long.", 1]);
+  });
+});

@@ -33,6 +33,7 @@ var allFaults = []any{502, 504, "cut", "end", "silence"}
 
 var releasesWithClient = map[string]string{
 	"0.4.0": releasetest.Fourth, "0.5.0": releasetest.Fifth, "0.6.0": releasetest.Sixth, "0.7.0": releasetest.Seventh,
+	"0.8.0": releasetest.Eighth,
 }
 
 func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
@@ -56,7 +57,7 @@ func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 }
 
 func TestReleasedBrowserClientsWorkWithCurrentPods(t *testing.T) {
-	for version, faults := range map[string][]any{"0.4.0": {"cut"}, "0.5.0": allFaults, "0.6.0": allFaults, "0.7.0": allFaults} {
+	for version, faults := range map[string][]any{"0.4.0": {"cut"}, "0.5.0": allFaults, "0.6.0": allFaults, "0.7.0": allFaults, "0.8.0": allFaults} {
 		if !releasetest.InTier(releasesWithClient[version]) {
 			continue
 		}
@@ -84,6 +85,7 @@ func TestReleasedProgramsMatchTheirClients(t *testing.T) {
 	assert.Regexp(t, `not ok \d+ - a slow report starts once`, newer, "the program must detect that 0.5.0 repeats a slow POST")
 	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.6.0$`, report("0.6.0"))
 	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.7.0$`, report("0.7.0"))
+	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.8.0$`, report("0.8.0"))
 }
 
 func TestSimulationFindsTheFaultsOfTheFirstClient(t *testing.T) {

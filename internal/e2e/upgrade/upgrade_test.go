@@ -23,6 +23,7 @@ const (
 	fifth
 	sixth
 	seventh
+	eighth
 )
 
 var releases = []struct {
@@ -37,6 +38,7 @@ var releases = []struct {
 	fifth:   {releasetest.Fifth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 	sixth:   {releasetest.Sixth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 	seventh: {releasetest.Seventh, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	eighth:  {releasetest.Eighth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 }
 
 var (

@@ -23,12 +23,13 @@ const (
 	Fifth   = "5a8ad8817229f825e9e6b771b75f304a4ea57354"
 	Sixth   = "b0745caca48bf6368329cf620dfbb0a499e12d9d"
 	Seventh = "04508a70f619e4adc2f41844cc68ed09a91eca3e"
+	Eighth  = "4bfbcfafbc0a0f62a6b6a6e8ab95bfa76e762e98"
 )
 
 // InTier reports whether the current tier runs the release. The full tier runs the latest release,
 // and those that added a stored format. The soak tier runs all releases.
 func InTier(commit string) bool {
-	const latest = Seventh
+	const latest = Eighth
 	return testkit.Soak || slices.Contains([]string{First, Second, Third, Fourth, latest}, commit)
 }
 
