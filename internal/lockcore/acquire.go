@@ -28,6 +28,7 @@ const finalAttemptGap = 50 * time.Millisecond
 // no more than a single caller.
 type keyState struct {
 	reachable   atomic.Bool  // whether the back end answered the latest attempt
+	finished    atomic.Int32 // the number of leases that were released since the queue was empty
 	reservation atomic.Int64 // the Ticket with which this process has reserved the key, or 0
 
 	// Only the contender uses these fields.
@@ -53,7 +54,6 @@ func (s *keyState) record(err error) {
 		}
 	}
 	if s.next && !wasNext {
-		s.reservation.Store(s.firstBusy.UnixMicro())
 		s.busyAttempts = 1 // after the release, the key is idle until the next attempt
 	}
 }
@@ -176,7 +176,11 @@ func (l *Locker) waitForRetry(ctx context.Context, c *caller) bool {
 	ctx, cancel := context.WithDeadline(ctx, c.deadline)
 	defer cancel()
 	defer context.AfterFunc(l.lifetime, cancel)()
-	l.backend.Wait(ctx, c.key, c.state.busyAttempts, c.state.lastBusy)
+
+	pause, endPause := context.WithCancel(ctx)
+	defer endPause()
+	defer l.wakeWhenOverdue(c, endPause)()
+	l.backend.Wait(pause, c.key, c.state.busyAttempts, c.state.lastBusy)
 	return ctx.Err() == nil
 }
 
@@ -331,7 +335,7 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 	}
 	claim := c.queued
 	if !claim.Waits {
-		claim = Claim{Key: c.key, Token: c.intent.newToken(), TTL: c.options.TTL, Waits: c.options.Wait > 0, Ticket: c.ticket()}
+		claim = Claim{Key: c.key, Token: c.intent.newToken(), TTL: c.options.TTL, Waits: c.options.Wait > 0, Ticket: l.ticket(c)}
 	}
 	callCtx, cancel := l.callContext(ctx)
 	defer cancel()
@@ -340,6 +344,9 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 	if l.sessions != nil {
 		claim.TTL = l.sessions.TTL()
 		c.queued = claim
+	}
+	if errors.Is(err, ErrReserved) {
+		c.state.reservation.Store(int64(claim.Ticket))
 	}
 	if errors.Is(err, lock.ErrBusy) {
 		return nil, err
@@ -352,6 +359,8 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 		l.releaseInBackground(claim)
 		return nil, l.unavailable(err)
 	}
+	l.heat.addGrant(c.key, c.contended())
+	l.measureClockLead(sent, fence)
 	ls := newLease(ctx, l, c, claim, fence)
 	if !ls.start(sent) {
 		ls.cancel(errClosed)

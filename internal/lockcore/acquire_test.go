@@ -10,7 +10,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -51,22 +50,6 @@ func TestUnusableGrantIsReleased(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestWaiterReservesAfterAQuarterOfItsWait(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := newScript(replies{"Acquire": {busy, busy, {err: lockcore.ErrReserved}}})
-		_, err := s.open(t, fairScript{s}).Acquire(t.Context(), "key", lock.Options{Wait: 450 * ms})
-		require.ErrorIs(t, err, lock.ErrBusy)
-
-		var tickets []lockcore.Ticket
-		for _, claim := range slices.Concat(s.claimsOf("Acquire"), s.claimsOf("Unreserve")) {
-			tickets = append(tickets, claim.Ticket)
-		}
-		ticket := lockcore.Ticket(s.start.UnixMicro())
-		assert.Equal(t, []lockcore.Ticket{0, 0, ticket, ticket, ticket, ticket, ticket}, tickets)
-		assert.Equal(t, []time.Duration{450 * ms}, s.timesOf("Unreserve"))
-	})
 }
 
 func TestSessionKeepsAClaimInItsQueue(t *testing.T) {

@@ -177,7 +177,7 @@ func (l *Locker) interruptLocalHolder(c *caller) {
 }
 
 // interruptRemoteHolder applies Options.Interrupt for the contender c and the
-// callers behind it. Processes do not get the key in order of arrival, so the
+// callers behind it. Such callers have no order between processes, so the
 // holder can be newer than c. In that case c gets [lock.ErrInterrupted].
 func (l *Locker) interruptRemoteHolder(ctx context.Context, c *caller) error {
 	if !c.interrupts() && !c.turn.AnyBehind((*caller).interrupts) {

@@ -93,7 +93,10 @@ func (ls *lease) release(ctx context.Context) error {
 		ls.caller.turn.Pass() // lose may still be on its way to this step
 		return lost
 	}
-	defer ls.caller.turn.Pass()
+
+	reserving := ls.locker.reserveForNext(ctx, ls.claim.Key)
+	defer ls.admitNext(ctx, reserving)
+
 	err := ls.locker.release(ctx, ls.claim)
 	switch {
 	case errors.Is(err, lock.ErrLost):
@@ -103,6 +106,16 @@ func (ls *lease) release(ctx context.Context) error {
 		return ls.locker.unavailable(err)
 	}
 	return err
+}
+
+// admitNext makes the next caller the contender. reserving is the result of reserveForNext.
+func (ls *lease) admitNext(ctx context.Context, reserving <-chan struct{}) {
+	if reserving != nil {
+		<-reserving                               // a reservation that followed its grant would block the key
+		defer ls.locker.unreserve(ctx, ls.caller) // the next caller can have left in the meantime
+	}
+	ls.caller.state.finished.Add(1)
+	ls.caller.turn.Pass()
 }
 
 // release calls the back end. In a burst of releases, the timeout of a call starts

@@ -91,18 +91,24 @@ func measureRatio(b *testing.B, goroutines int, pod, baseline lockFunc) {
 }
 
 func fromLocker(open func() (lock.Locker, error)) func(*testing.B) lockFunc {
-	return func(b *testing.B) lockFunc {
-		l, err := open()
-		require.NoError(b, err)
-		if closer, ok := l.(io.Closer); ok {
-			b.Cleanup(func() { require.NoError(b, closer.Close()) })
-		}
-		pod := func(key string) (func() error, error) {
-			lease, err := l.Acquire(context.Background(), key, lock.Options{Wait: patience})
-			return func() error { return lease.Release(context.Background()) }, err
-		}
-		require.Eventually(b, func() bool { return lockDistinctKeys(pod, 1, 1) == nil }, patience, time.Millisecond, "the Locker must connect")
-		return pod
+	return func(b *testing.B) lockFunc { return asLockFunc(connect(b, open)) }
+}
+
+// connect returns a Locker that has granted its first key, and closes it after the benchmark.
+func connect(b *testing.B, open func() (lock.Locker, error)) lock.Locker {
+	l, err := open()
+	require.NoError(b, err)
+	if closer, ok := l.(io.Closer); ok {
+		b.Cleanup(func() { require.NoError(b, closer.Close()) })
+	}
+	require.Eventually(b, func() bool { return lockDistinctKeys(asLockFunc(l), 1, 1) == nil }, patience, time.Millisecond, "the Locker must connect")
+	return l
+}
+
+func asLockFunc(l lock.Locker) lockFunc {
+	return func(key string) (func() error, error) {
+		lease, err := l.Acquire(context.Background(), key, lock.Options{Wait: patience})
+		return func() error { return lease.Release(context.Background()) }, err
 	}
 }
 

@@ -69,7 +69,7 @@ func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error)
 	}
 	g, granted := grants[c.Token]
 	if !granted {
-		return 0, b.reserve(ctx, c)
+		return 0, b.reserveAfterAttempt(ctx, c)
 	}
 	base.TrySend(b.renewer.granted, struct{}{})
 	b.useReservation(ctx, c)

@@ -17,8 +17,9 @@
 // fence. No connection or transaction stays open for a lease, so the Locker also works
 // through PgBouncer in transaction mode.
 //
-// The callers of one process queue in order of arrival. There is no order between
-// processes, and a [lock.SameError] only names callers of this process.
+// The callers of one process queue in order of arrival. A waiting caller reserves the key, so
+// a few callers in several processes usually get it in that order too. On a hot key, the
+// processes alternate instead. A [lock.SameError] only names callers of this process.
 //
 // For the set-up, costs and limits, see
 // https://github.com/reqlock/reqlock/blob/main/docs/operation/postgres.md.

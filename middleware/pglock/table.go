@@ -213,15 +213,16 @@ var _ lockcore.FairBackend = (*backend)(nil)
 
 func reservationID(key string) []byte { return append(lockID(key), 0) }
 
-// reserve follows an attempt that found the key busy, and returns that attempt's error.
-func (b *backend) reserve(ctx context.Context, c lockcore.Claim) error {
-	if c.Ticket == 0 {
-		return lock.ErrBusy
-	}
+func (b *backend) Reserve(ctx context.Context, c lockcore.Claim) bool {
 	c.TTL = b.config.backoff.ReservationTTL(c)
 	ids, _ := b.reserves.do(ctx, c) // if an error persists, the next attempt reports it
 	id := reservationID(c.Key)
-	if slices.ContainsFunc(ids, func(other []byte) bool { return slices.Equal(id, other) }) {
+	return slices.ContainsFunc(ids, func(other []byte) bool { return slices.Equal(id, other) })
+}
+
+// reserveAfterAttempt follows an attempt that found the key busy, and returns that attempt's error.
+func (b *backend) reserveAfterAttempt(ctx context.Context, c lockcore.Claim) error {
+	if c.Ticket != 0 && b.Reserve(ctx, c) {
 		return lockcore.ErrReserved
 	}
 	return lock.ErrBusy

@@ -1,5 +1,6 @@
 -- Follows the SET NX of an attempt. It applies the reservation rules of
--- lockcore.FairBackend, and issues the next fence.
+-- lockcore.FairBackend, and issues the next fence. Without a SET NX, it only
+-- reserves the key.
 --
 -- KEYS[1]  the mutex
 -- KEYS[2]  the reservation: "<ticket> <token of the holder at that time>", or

@@ -18,6 +18,7 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
@@ -84,5 +85,45 @@ func TestFairness(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := bubble.NewStore(t, bubble.Single)
 		guardtest.Fairness(t, open(t, store.NewLink().Clients()), open(t, store.NewLink().Clients()))
+	})
+}
+
+func TestOverlappingRequestsRunInOrder(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		var pods [3]lock.Locker
+		for i := range pods {
+			pods[i], _ = connect(t, store)
+		}
+		saves := guardtest.Sequence{Requests: 4, Gap: 150 * time.Millisecond, Hold: 400 * time.Millisecond}
+		assert.Zero(t, saves.CountReordered(t, pods))
+	})
+}
+
+// The other pod polls several times between the release and the next attempt of the distant pod.
+func TestWaiterBehindALocalHolderIsNotOvertaken(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		distant, link := connect(t, store)
+		link.Delay(20*time.Millisecond, 20*time.Millisecond)
+		near, _ := connect(t, store, redsynclock.WithBackoff(10*time.Millisecond, 10*time.Millisecond))
+
+		first := hold(t, distant, "key")
+		served := make(chan string, 2)
+		arrive := func(name string, pod lock.Locker) {
+			go func() {
+				lease := hold(t, pod, "key")
+				served <- name
+				assert.NoError(t, lease.Release(t.Context()))
+			}()
+			time.Sleep(100 * time.Millisecond)
+		}
+		arrive("second", distant)
+		arrive("third", near)
+		require.NoError(t, first.Release(t.Context()))
+
+		assert.Equal(t, "second", <-served)
+		assert.Equal(t, "third", <-served)
+		time.Sleep(time.Second) // for the last release
 	})
 }

@@ -2,6 +2,7 @@ package redsynclock
 
 import (
 	"context"
+	"crypto/rand"
 	_ "embed"
 	"errors"
 	"slices"
@@ -232,6 +233,23 @@ func (a *attempt) send(ctx context.Context, srv *server, name string, set *redis
 		a.fence = uint64(reply)
 	}
 	return reply > 0, err
+}
+
+// Reserve runs confirm.lua without a SET NX, and with a token that holds no mutex. It does nothing
+// on a quorum, because each hand-off would then wait for the slowest server once more.
+func (b *backend) Reserve(ctx context.Context, c lockcore.Claim) bool {
+	if len(b.servers) > 1 {
+		return false
+	}
+
+	const unusedFenceTTL = 0
+	name := b.names.mutex(c.Key)
+	keys := []string{name, b.names.reservation(c.Key)}
+	args := []any{rand.Text(), unusedFenceTTL, int64(c.Ticket), b.backoff.ReservationTTL(c).Milliseconds()}
+
+	// The holder's attempt has loaded the script. If an error persists, the next attempt reports it.
+	reply, _ := b.servers[0].do(ctx, name, scriptCmd(ctx, "evalsha", confirmHash, keys, args...)).Int64()
+	return reply < 0
 }
 
 func (b *backend) Unreserve(ctx context.Context, key string, ticket lockcore.Ticket) error {

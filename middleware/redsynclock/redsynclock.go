@@ -16,8 +16,9 @@
 //
 // The callers of one process queue in order of arrival, and only the first
 // caller sends commands. It retries with exponential backoff and jitter, and
-// concurrent tries share its attempt through singleflight. Processes have no
-// strict order, but a process that has waited long reserves the key. A
+// concurrent tries share its attempt through singleflight. A waiting caller
+// reserves the key, so a few callers in several processes usually get it in
+// order of arrival. On a hot key, the processes alternate instead. A
 // [lock.SameError] only names callers of this process. Concurrent commands share
 // round trips.
 //

@@ -1,0 +1,218 @@
+package lockcore
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// This file decides which process gets a key next, if the processes poll for it.
+//
+// An attempt can carry a ticket, and the store reserves the key for the lowest one. A reserved
+// key stays idle from its release until its process polls again, so order costs throughput.
+// There are therefore two rules:
+//
+//   - A user's few overlapping requests form a short queue. Each caller uses its arrival as its
+//     ticket, so the callers run in order. See arrivalTicket.
+//   - On a hot key, a process serves its own callers until another process is overdue. See
+//     processTicket.
+
+const (
+	// maxShortQueue is the number of callers that a process serves in order of arrival before its
+	// queue must be empty again. With more callers, the key is hot. See also heatTable.
+	maxShortQueue = 4
+
+	// minOrderedWait is the shortest wait for which a caller gets a ticket. The network alone
+	// reorders requests that are closer together.
+	minOrderedWait = 10 * time.Millisecond
+
+	// maxTimeUntilOverdue is the longest wait after which a caller or a process is overdue.
+	maxTimeUntilOverdue = 500 * time.Millisecond
+
+	// newcomerPenalty is added to a caller's ticket until the caller is overdue. It exceeds any
+	// plausible clock skew. Without it, each new caller of a process with a slow clock would
+	// overtake the callers that wait in other processes.
+	newcomerPenalty = time.Hour
+
+	// minClockLead is the smallest lead over the store's clock that tickets compensate. A
+	// synchronised clock is more exact than that measurement.
+	minClockLead = time.Second
+
+	// maxReleaseDelay is how long a release waits for the next caller's reservation.
+	maxReleaseDelay = 50 * time.Millisecond
+
+	// ReservationPause is how long a key accepts no reservation after one was used.
+	// It limits the rate of hand-offs when many processes wait.
+	ReservationPause = 100 * time.Millisecond
+)
+
+// ErrReserved means that the key is busy, and that the claim's ticket is next.
+var ErrReserved = fmt.Errorf("%w, and reserved for this process", lock.ErrBusy)
+
+// A Ticket is the priority of a claim, as a time in Unix microseconds. The lowest ticket is
+// served first. 0 is no ticket.
+type Ticket int64
+
+// lowerTicket returns the ticket that is served first, or 0 if both are 0.
+func lowerTicket(a, b Ticket) Ticket {
+	if a == 0 || b == 0 {
+		return max(a, b)
+	}
+	return min(a, b)
+}
+
+// A FairBackend is a [Backend] without a queue in which one waiting process can
+// reserve a key. Without reservations, a process that acquires the key again
+// right after each release would starve the processes that poll.
+//
+// Acquire follows these rules:
+//   - A reserved key is busy for claims with a higher ticket or without a ticket.
+//   - If another claim with a ticket finds the key held, it reserves the key for
+//     [Backoff.ReservationTTL], and gets [ErrReserved].
+//   - A grant ends the reservation, and starts the [ReservationPause].
+type FairBackend interface {
+	Backend
+
+	// Reserve reserves the key by the rules of Acquire, but never takes it. The claim has no
+	// token. Reserve reports whether the key is now reserved for the claim's ticket.
+	Reserve(ctx context.Context, c Claim) bool
+
+	// Unreserve ends the key's reservation if it belongs to ticket.
+	Unreserve(ctx context.Context, key string, ticket Ticket) error
+}
+
+// ReservationTTL returns a time that covers the pause until the next attempt. A
+// process that crashes while it waits blocks the key for that long.
+func (b Backoff) ReservationTTL(c Claim) time.Duration {
+	return min(b.Max+300*time.Millisecond, c.TTL)
+}
+
+// ticket returns the ticket for the next attempt of the contender c.
+func (l *Locker) ticket(c *caller) Ticket {
+	if !c.contended() {
+		return 0
+	}
+	ticket := lowerTicket(l.arrivalTicket(c), l.processTicket(c))
+
+	// The reservation of this process would block a higher ticket.
+	return lowerTicket(ticket, Ticket(c.state.reservation.Load()))
+}
+
+// arrivalTicket returns the ticket of a caller in a short queue, and 0 for other callers.
+func (l *Locker) arrivalTicket(c *caller) Ticket {
+	waited := time.Since(c.arrival())
+	if waited < minOrderedWait || !l.keepsOrder(c) {
+		return 0
+	}
+	if waited < c.timeUntilOverdue() {
+		return l.ticketAt(c.arrival().Add(newcomerPenalty))
+	}
+	return l.ticketAt(c.arrival())
+}
+
+// processTicket returns the time at which the process began to poll, or 0 until it is overdue.
+func (l *Locker) processTicket(c *caller) Ticket {
+	s := c.state
+	if s.busyAttempts == 0 || time.Since(s.firstBusy) < c.timeUntilOverdue() {
+		return 0
+	}
+	return l.ticketAt(s.firstBusy)
+}
+
+// ticketAt converts a local time to a ticket. It compensates a fast clock, whose process would
+// otherwise lose against every overdue caller of the other processes.
+func (l *Locker) ticketAt(t time.Time) Ticket {
+	lead := time.Duration(l.clockLead.Load())
+	return Ticket(t.Add(-lead).UnixMicro())
+}
+
+// measureClockLead compares the clocks after a grant. A fence other than 0 is at least the store's
+// time in Unix microseconds, so the result is never too high.
+func (l *Locker) measureClockLead(sent time.Time, fence uint64) {
+	if l.fair == nil || fence == 0 {
+		return
+	}
+	lead := sent.Sub(time.UnixMicro(int64(fence)))
+	if lead < minClockLead {
+		lead = 0
+	}
+	l.clockLead.Store(int64(lead))
+}
+
+// keepsOrder reports whether c competes with other processes by its arrival. An interrupting
+// caller does not, because it would only start work that a newer caller is about to stop.
+func (l *Locker) keepsOrder(c *caller) bool {
+	if l.fair == nil || c.options.Wait == 0 || c.interrupts() {
+		return false
+	}
+	callers := int(c.state.finished.Load()) + l.queue.Ahead(c.key)
+	return callers <= maxShortQueue && !l.heat.isHot(c.key)
+}
+
+// contended reports whether the contender c has found its key held, in this process or in another.
+func (c *caller) contended() bool { return c.turn.Waited() || c.state.busyAttempts > 0 }
+
+func (c *caller) arrival() time.Time { return c.deadline.Add(-c.options.Wait) }
+
+func (c *caller) timeUntilOverdue() time.Duration {
+	return min(c.options.Wait/4, maxTimeUntilOverdue)
+}
+
+// wakeWhenOverdue calls wake when the ticket of c loses its newcomerPenalty. c must then renew its
+// reservation immediately, before a later caller becomes overdue too and takes it over.
+func (l *Locker) wakeWhenOverdue(c *caller, wake func()) (stop func() bool) {
+	overdue := c.arrival().Add(c.timeUntilOverdue())
+	if !l.keepsOrder(c) || !time.Now().Before(overdue) {
+		return func() bool { return false }
+	}
+	return time.AfterFunc(time.Until(overdue), wake).Stop
+}
+
+// reserveForNext runs before a holder releases its key. The caller behind the holder has made no
+// attempt yet, so a later caller in another process can have the reservation.
+//
+// reserveForNext returns nil if there is nothing to reserve. Otherwise it waits for at most
+// maxReleaseDelay, and returns a channel that is closed when the call to the store has ended.
+func (l *Locker) reserveForNext(ctx context.Context, key string) <-chan struct{} {
+	next, waiting := l.queue.Next(key)
+	if !waiting {
+		return nil
+	}
+	ticket := l.arrivalTicket(next)
+	if ticket == 0 {
+		return nil
+	}
+
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		ctx, cancel := l.callContext(ctx)
+		defer cancel()
+		if l.fair.Reserve(ctx, Claim{Key: key, TTL: next.options.TTL, Ticket: ticket}) {
+			next.state.reservation.Store(int64(ticket))
+		}
+	}()
+	base.SleepOrWake(l.lifetime, maxReleaseDelay, done)
+	return done
+}
+
+// unreserve ends the reservation if c was the last caller in the key's queue.
+func (l *Locker) unreserve(ctx context.Context, c *caller) {
+	if l.fair == nil {
+		return
+	}
+	if head, waiting := l.queue.Head(c.key); waiting && head.state == c.state {
+		return
+	}
+	ticket := Ticket(c.state.reservation.Swap(0))
+	if ticket == 0 {
+		return
+	}
+
+	ctx, cancel := l.callContext(ctx)
+	defer cancel()
+	_ = l.fair.Unreserve(ctx, c.key, ticket) // if this fails, the reservation expires
+}

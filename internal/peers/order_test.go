@@ -1,0 +1,65 @@
+package peers_test
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/internal/testkit/pgtest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/zktest"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/pglock"
+	"github.com/reqlock/reqlock/middleware/redislock"
+	"github.com/reqlock/reqlock/middleware/redsynclock"
+	"github.com/reqlock/reqlock/middleware/zklock"
+)
+
+var sequences = []guardtest.Sequence{
+	{Requests: 3, Gap: 150 * time.Millisecond, Hold: 400 * time.Millisecond},
+	{Requests: 4, Gap: 150 * time.Millisecond, Hold: 250 * time.Millisecond},
+	{Requests: 4, Gap: 150 * time.Millisecond, Hold: 700 * time.Millisecond},
+	{Requests: 4, Gap: 150 * time.Millisecond, Hold: 3 * time.Second},
+	{Requests: 4, Gap: 50 * time.Millisecond, Hold: 120 * time.Millisecond},
+}
+
+// BenchmarkOrder counts the sequences of overlapping requests that run out of order on three pods.
+func BenchmarkOrder(b *testing.B) {
+	var masters []redis.UniversalClient
+	for _, srv := range redistest.StartMasters(b, 3) {
+		masters = append(masters, srv.Client())
+	}
+	database := pgtest.Start(b, "fsync=on").URL("postgres")
+	require.NoError(b, pglock.Migrate(b.Context(), pgtest.Pool(b, database)))
+	zookeeper := zktest.Start(b)
+
+	for _, kind := range []struct {
+		name string
+		open func() (lock.Locker, error)
+	}{
+		{"redsynclock", func() (lock.Locker, error) { return redsynclock.New(masters[0]) }},
+		{"redsynclock_quorum", func() (lock.Locker, error) { return redsynclock.NewQuorum(masters) }},
+		{"redislock", func() (lock.Locker, error) { return redislock.New(masters[0]) }},
+		{"redislock_quorum", func() (lock.Locker, error) { return redislock.NewQuorum(masters) }},
+		{"pglock", func() (lock.Locker, error) { return pglock.New(pgtest.Pool(b, database)) }},
+		{"zklock", func() (lock.Locker, error) { return zklock.New([]string{zookeeper.Addr()}) }},
+	} {
+		b.Run(kind.name, func(b *testing.B) {
+			pods := [3]lock.Locker{connect(b, kind.open), connect(b, kind.open), connect(b, kind.open)}
+			for _, s := range sequences {
+				b.Run(fmt.Sprintf("requests=%d,gap=%v,hold=%v", s.Requests, s.Gap, s.Hold), func(b *testing.B) {
+					reordered := 0
+					for b.Loop() {
+						reordered += s.CountReordered(b, pods)
+					}
+					b.ReportMetric(0, "ns/op")
+					b.ReportMetric(float64(reordered)/float64(b.N), "reordered/81")
+				})
+			}
+		})
+	}
+}
