@@ -38,7 +38,7 @@ func BenchmarkLatency(b *testing.B) {
 			b.Run(fmt.Sprintf("%v/%d_per_s", roundTrip, rate), func(b *testing.B) {
 				proxy := redistest.NewProxy(b, server.Addr())
 				proxy.Late("\r\n", roundTrip) // every reply contains this text
-				pods := guardedHandlers(b, proxy.Addr())
+				pods := guardedHandlers(b, proxy.Addr(), noContent)
 				for _, pod := range pods {
 					sendAtRate(b, pod, rate) // opens the connections
 				}
@@ -69,9 +69,9 @@ func BenchmarkOverhead(b *testing.B) {
 	script, err := client.ScriptLoad(b.Context(), string(source)).Result()
 	require.NoError(b, err)
 
-	pods := guardedHandlers(b, server.Addr())
+	pods := guardedHandlers(b, server.Addr(), noContent)
 	pods["memlock"] = httplock.New(memlock.New(), keyfuncs.Header("User"))(noContent)
-	pods["redsync+fence"] = behindRedsync(fencingClient{client, script})
+	pods["redsync+fence"] = behindRedsync(fencingClient{client, script}, noContent)
 	latencies := make(map[string][]time.Duration)
 	for b.Loop() {
 		for name, pod := range pods {
@@ -87,8 +87,8 @@ func BenchmarkOverhead(b *testing.B) {
 	}
 }
 
-// guardedHandlers returns an empty handler behind each kind of lock.
-func guardedHandlers(b *testing.B, addr string) map[string]http.Handler {
+// guardedHandlers returns next behind each kind of lock.
+func guardedHandlers(b *testing.B, addr string, next http.Handler) map[string]http.Handler {
 	// The default pool of 10 connections for each core would make the hand-written middleware queue.
 	large := redis.NewClient(&redis.Options{Addr: addr, PoolSize: 100})
 	b.Cleanup(func() { _ = large.Close() })
@@ -103,16 +103,16 @@ func guardedHandlers(b *testing.B, addr string) map[string]http.Handler {
 	b.Cleanup(func() { _ = polling.Close() })
 
 	return map[string]http.Handler{
-		"redislock":   httplock.New(scripted, keyfuncs.Header("User"))(noContent),
-		"redsynclock": httplock.New(polling, keyfuncs.Header("User"))(noContent),
-		"redsync":     behindRedsync(large),
+		"redislock":   httplock.New(scripted, keyfuncs.Header("User"))(next),
+		"redsynclock": httplock.New(polling, keyfuncs.Header("User"))(next),
+		"redsync":     behindRedsync(large, next),
 	}
 }
 
 var noContent = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })
 
-// behindRedsync returns an empty handler behind hand-written redsync middleware.
-func behindRedsync(client redis.UniversalClient) http.Handler {
+// behindRedsync returns next behind hand-written redsync middleware.
+func behindRedsync(client redis.UniversalClient, next http.Handler) http.Handler {
 	mutexes := redsync.New(goredis.NewPool(client))
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		mutex := mutexes.NewMutex("lock:" + r.Header.Get("User"))
@@ -121,7 +121,7 @@ func behindRedsync(client redis.UniversalClient) http.Handler {
 			return
 		}
 		defer mutex.UnlockContext(context.WithoutCancel(r.Context()))
-		noContent(w, r)
+		next.ServeHTTP(w, r)
 	})
 }
 
