@@ -24,14 +24,7 @@ import (
 
 // This file holds the code of docs/reference/guard.md, docs/reference/interrupting.md and docs/operation/deployment.md.
 
-var _ = []any{guardTimeouts, interruptOlder, interruptLastEvent}
-
-func guardTimeouts(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
-	guard := httplock.New(locks, key,
-		middleware.WithWait(10*time.Second),
-		middleware.WithMaxHold(2*time.Minute))
-	return guard
-}
+var _ = []any{interruptOlder, interruptLastEvent}
 
 func interruptOlder(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
 	guard := httplock.New(locks, key, middleware.WithInterrupt(5*time.Second))

@@ -204,9 +204,12 @@ func checkOutage(t *testing.T, s comparedService, cell string) {
 	assert.Equal(t, cell, fmt.Sprintf("%d within %.0f s", answer.StatusCode, math.Ceil(time.Since(start).Seconds())))
 }
 
-// readTable returns the cells of the only table of a page, without backticks.
+// readTable returns the cells of the first table of a page, without backticks.
 func readTable(t *testing.T, page string) (header []string, rows [][]string) {
 	for line := range strings.Lines(read(t, page)) {
+		if len(rows) > 0 && line == "\n" {
+			break
+		}
 		if !strings.HasPrefix(line, "| ") {
 			continue
 		}

@@ -1,7 +1,6 @@
 package docstest_test
 
 import (
-	"database/sql"
 	"net/http"
 	"time"
 
@@ -14,7 +13,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
-// These functions compile the code in docs/operation/redis.md, docs/operation/outages.md and docs/reference/guarantees.md.
+// These functions compile the code in docs/operation/redis.md and docs/operation/outages.md.
 
 func _() []redis.UniversalClient {
 	single := redis.NewClient(&redis.Options{Addr: "localhost:6379"})
@@ -34,12 +33,4 @@ func _(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
 		middleware.WithOutageWait(5*time.Second), // wait for the store first
 		middleware.WithFallback(local))           // then lock only inside this pod
 	return guard
-}
-
-func _(db *sql.DB, r *http.Request) (sql.Result, error) {
-	lease, _ := lock.From(r.Context())
-	result, err := db.ExecContext(r.Context(),
-		"UPDATE orders SET paid = true, fence = $2 WHERE id = $1 AND NOT paid AND fence <= $2",
-		r.PathValue("id"), lease.Fence())
-	return result, err
 }

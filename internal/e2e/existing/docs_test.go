@@ -27,7 +27,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// This file holds the recipes that docs/guides/migration.md shows, and those for sessions,
+// This file holds the recipes that migration.md and locking.md in docs/guides show, and those for sessions,
 // gorilla/mux and ConnectRPC in docs/reference/routers.md.
 
 type customer struct{ ID string }
@@ -148,6 +148,7 @@ func envelopeGuard(locks lock.Locker, key keyfuncs.Func) (gin.HandlerFunc, error
 	}
 	deny := func(w http.ResponseWriter, _ *http.Request, d middleware.Denial) {
 		w.Header().Set("Content-Type", "application/json")
+		w.WriteHeader(http.StatusOK) // An ordinary API writes d.Status.
 		_ = json.NewEncoder(w).Encode(map[string]any{"code": d.Reason, "message": d.Detail})
 	}
 	guard := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithDeny(deny))
