@@ -43,11 +43,11 @@ func ExampleNew_join() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	guard := ginlock.New(locks, keyfuncs.PathValue("room"), middleware.WithJoin(sharer), middleware.WithCaller(ginlock.Value("user")))
+	guarded := ginlock.New(locks, keyfuncs.PathValue("room"), middleware.WithJoin(sharer), middleware.WithCaller(ginlock.Value("user")))
 
 	router := gin.New()
 	rooms := router.Group("/rooms/:room", func(c *gin.Context) { c.Set("user", "u1") }) // your authentication
-	rooms.POST("/messages", guard, func(c *gin.Context) {
+	rooms.POST("/messages", guarded, func(c *gin.Context) {
 		c.String(http.StatusOK, "an answer to %s", c.GetString("user"))
 	})
 

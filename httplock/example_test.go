@@ -22,11 +22,11 @@ func ExampleNew() {
 		fmt.Fprintf(w, "this request holds %s\n", lease.Key())
 	})
 	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
-	guard := httplock.New(locks, key, middleware.WithWait(3*time.Second))
+	guarded := httplock.New(locks, key, middleware.WithWait(3*time.Second))
 
 	// Wrap the handler and not the mux, because the mux sets {session}.
 	mux := http.NewServeMux()
-	mux.Handle("POST /sessions/{session}/messages", guard(chat))
+	mux.Handle("POST /sessions/{session}/messages", guarded(chat))
 
 	r := httptest.NewRequest(http.MethodPost, "/sessions/s1/messages", nil)
 	r.Header.Set("X-User-ID", "u1")

@@ -27,7 +27,7 @@ func ExampleWithDeny() {
 		fmt.Fprintf(w, "<p>Still working on your last message.")
 	}
 	locks := memlock.New()
-	guard := httplock.New(locks, user, middleware.WithWait(0), middleware.WithDeny(deny))
+	guarded := httplock.New(locks, keyfuncs.Header("X-User-ID"), middleware.WithWait(0), middleware.WithDeny(deny))
 
 	lease, err := locks.Acquire(context.Background(), "u1", lock.Options{}) // Another request holds the key.
 	if err != nil {
@@ -37,16 +37,16 @@ func ExampleWithDeny() {
 	r := httptest.NewRequest(http.MethodPost, "/", nil)
 	r.Header.Set("X-User-ID", "u1")
 	w := httptest.NewRecorder()
-	guard(http.NotFoundHandler()).ServeHTTP(w, r)
+	guarded(http.NotFoundHandler()).ServeHTTP(w, r)
 	fmt.Println(w.Code, w.Header().Get("Retry-After"), w.Body)
 	// Output: 429 1 <p>Still working on your last message.
 }
 
 // OpenAIErrors writes denials in the format that OpenAI's SDKs expect.
 func ExampleOpenAIErrors() {
-	guard := httplock.New(memlock.New(), user, middleware.WithDeny(middleware.OpenAIErrors))
+	guarded := httplock.New(memlock.New(), keyfuncs.Header("X-User-ID"), middleware.WithDeny(middleware.OpenAIErrors))
 	w := httptest.NewRecorder()
-	guard(http.NotFoundHandler()).ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/v1/chat/completions", nil))
+	guarded(http.NotFoundHandler()).ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/v1/chat/completions", nil))
 	fmt.Println(w.Code, w.Body)
 	// Output: 400 {"error":{"message":"header \"X-User-ID\": missing","type":"invalid_request_error","param":null,"code":"no_key"}}
 }
@@ -104,8 +104,8 @@ func ExampleWithFingerprint() {
 	if err != nil {
 		panic(err)
 	}
-	guard := httplock.New(locks, keyfuncs.Path, middleware.WithJoin(sharer), middleware.WithFingerprint(fingerprint))
-	report := guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithJoin(sharer), middleware.WithFingerprint(fingerprint))
+	report := guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		name, _ := account(r)
 		fmt.Fprintf(w, "the report of %s", name)
 	}))

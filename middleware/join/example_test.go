@@ -23,10 +23,10 @@ func ExampleFor() {
 		log.Fatal(err)
 	}
 	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
-	guard := httplock.New(locks, user, middleware.WithJoin(sharer), middleware.WithCaller(user))
+	guarded := httplock.New(locks, user, middleware.WithJoin(sharer), middleware.WithCaller(user))
 
 	finish := make(chan struct{})
-	server := httptest.NewServer(guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	server := httptest.NewServer(guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Println("the handler runs")
 		fmt.Fprint(w, "Hello, ")
 		_ = http.NewResponseController(w).Flush()

@@ -19,11 +19,11 @@ import (
 func Example() {
 	m, registry := metrics.New(), prometheus.NewRegistry()
 	registry.MustRegister(m)
-	guard := httplock.New(memlock.New(), keyfuncs.PathValue("id"), middleware.WithObserver(m.Observer(nil)))
+	guarded := httplock.New(memlock.New(), keyfuncs.PathValue("id"), middleware.WithObserver(m.Observer(nil)))
 
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
-	mux.Handle("POST /orders/{id}", guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	mux.Handle("POST /orders/{id}", guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, "paid")
 	})))
 

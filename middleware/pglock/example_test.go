@@ -59,8 +59,8 @@ func Example() {
 		}
 		return saved, tx.Commit(context.WithoutCancel(ctx)) // a cancelled COMMIT does not wait for a standby
 	}
-	guard := httplock.New(locks, keyfuncs.PathValue("order"), middleware.WithReplay(recorder))
-	http.Handle("POST /orders/{order}/pay", guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	guarded := httplock.New(locks, keyfuncs.PathValue("order"), middleware.WithReplay(recorder))
+	http.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		saved, err := charge(r.Context(), r.PathValue("order"))
 		switch {
 		case errors.Is(err, pgx.ErrNoRows):

@@ -21,8 +21,8 @@ func ExampleFor() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	guard := httplock.New(locks, keyfuncs.Path, middleware.WithReplay(recorder))
-	pay := guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithReplay(recorder))
+	pay := guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Println("charging the card")
 		w.WriteHeader(http.StatusCreated)
 	}))
@@ -46,8 +46,8 @@ func ExampleRecorder_Resolve() {
 		log.Fatal(err)
 	}
 	var operationID string // in production: from the log
-	guard := httplock.New(locks, keyfuncs.Path, middleware.WithReplay(recorder))
-	pay := guard(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithReplay(recorder))
+	pay := guarded(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		operationID, _ = replay.OperationID(r.Context())
 		panic("a bug after the call to the provider")
 	}))

@@ -24,9 +24,9 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	guard := httplock.New(locks, keyfuncs.Path,
+	guarded := httplock.New(locks, keyfuncs.Path,
 		middleware.WithObserver(tracing.Observer(nil)), middleware.WithSlots(pool, keyfuncs.RemoteIP()))
-	handler := guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "an answer") }))
+	handler := guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "an answer") }))
 
 	// In a service, outer middleware such as otelhttp starts the request's span.
 	spans := tracetest.NewSpanRecorder()

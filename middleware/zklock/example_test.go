@@ -18,9 +18,9 @@ func ExampleNew() {
 	}
 	defer locks.Close()
 
-	guard := httplock.New(locks, keyfuncs.PathValue("order"))
+	guarded := httplock.New(locks, keyfuncs.PathValue("order"))
 	mux := http.NewServeMux()
-	mux.Handle("POST /orders/{order}/pay", guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	mux.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintln(w, "paid", r.PathValue("order"))
 	})))
 	log.Print(http.ListenAndServe("localhost:8080", mux))

@@ -19,6 +19,7 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
@@ -27,8 +28,8 @@ import (
 var _ = []any{interruptOlder, interruptLastEvent}
 
 func interruptOlder(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
-	guard := httplock.New(locks, key, middleware.WithInterrupt(5*time.Second))
-	return guard
+	guarded := httplock.New(locks, key, middleware.WithInterrupt(5*time.Second))
+	return guarded
 }
 
 func interruptLastEvent(w http.ResponseWriter, r *http.Request) {
@@ -68,4 +69,23 @@ func TestDocumentedShutdownFinishesRequests(t *testing.T) {
 	body, err := io.ReadAll(resp.Body)
 	require.NoError(t, err)
 	assert.Equal(t, "finished", string(body))
+}
+
+func observeDenials(locks lock.Locker, key keyfuncs.Func, countDenial func(reason string)) func(http.Handler) http.Handler {
+	logEvent := lock.LogTo(nil) // or your own *slog.Logger
+	observe := func(ctx context.Context, e lock.Event) {
+		if denied, ok := e.(lock.Denied); ok {
+			countDenial(denied.Reason) // your function, which must not block
+		}
+		logEvent(ctx, e)
+	}
+	guarded := httplock.New(locks, key, middleware.WithObserver(observe))
+	return guarded
+}
+
+func TestObserverCountsDenials(t *testing.T) {
+	var reasons []string
+	guarded := observeDenials(memlock.New(), sessionKey(), func(reason string) { reasons = append(reasons, reason) })
+	call(guarded(respondWith(http.StatusOK)), "POST /")
+	assert.Equal(t, []string{"no_key"}, reasons)
 }

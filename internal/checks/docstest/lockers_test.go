@@ -12,11 +12,19 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/preset"
+	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
 // This file compiles the redsync code of docs/guides/migration.md, and compares it with the code that it replaces.
+// It also runs the code of docs/reference/lockers.md.
 
 func routeBeforeMigration(router *gin.Engine, rs *redsync.Redsync, pay gin.HandlerFunc) {
 	router.POST("/orders/:order/pay", func(c *gin.Context) {
@@ -55,4 +63,23 @@ func TestMigrationKeepsTheMutexName(t *testing.T) {
 	serve(old)
 	require.NoError(t, routeAfterMigration(gin.New(), srv.Client(), pay, serve))
 	require.Equal(t, []string{"order:eu:42", "order:eu:42"}, held)
+}
+
+func presetWithStore(locks lock.Locker, rdb *redis.Client, user, key keyfuncs.Func) (*middleware.Guard, *redislock.Locker, error) {
+	store, err := redislock.New(rdb) // At shutdown, close it before locks.
+	if err != nil {
+		return nil, nil, err
+	}
+	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: key, Store: store})
+	return guard, store, err
+}
+
+func TestPresetKeepsItsRecordsInTheSecondLocker(t *testing.T) {
+	server := redistest.Start(t)
+	guard, store, err := presetWithStore(memlock.New(), server.Client(), keyfuncs.Const("ann"), keyfuncs.Const("order"))
+	require.NoError(t, err)
+	defer store.Close()
+
+	call(httplock.Wrap(guard)(respondWith(http.StatusCreated)), "POST /", firstOperation)
+	require.NotEmpty(t, server.Keys("*order*"))
 }

@@ -31,14 +31,14 @@ func TestMetricsSetUp(t *testing.T) {
 		log.Fatal(err)
 	}
 	defer locks.Close()
-	guard := httplock.New(locks, keyfuncs.Path, middleware.WithObserver(observe))
-	mux.Handle("POST /orders/{id}/pay", guard(pay))
+	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithObserver(observe))
+	mux.Handle("POST /orders/{id}/pay", guarded(pay))
 	mux.Handle("GET /metrics", promhttp.Handler())
 
-	traced := httplock.New(locks, keyfuncs.Path, middleware.WithObserver(tracing.Observer(observe)))
+	guarded = httplock.New(locks, keyfuncs.Path, middleware.WithObserver(tracing.Observer(observe)))
 
 	defer prometheus.Unregister(m)
-	mux.Handle("POST /traced", traced(pay))
+	mux.Handle("POST /traced", guarded(pay))
 	for path, route := range map[string]string{"/orders/7/pay": "POST /orders/{id}/pay", "/traced": "POST /traced"} {
 		mux.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("POST", path, nil))
 		require.HTTPBodyContains(t, mux.ServeHTTP, "GET", "/metrics", nil, `reqlock_requests_total{outcome="served",route="`+route+`"} 1`)

@@ -5,11 +5,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/once"
+	"github.com/reqlock/reqlock/middleware/pglock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
@@ -56,4 +59,41 @@ func TestScheduledJobDoesNotOverlapItsNextPeriod(t *testing.T) {
 		require.NoError(t, onceSchedule(t.Context(), locks, runner, period, count))
 	}
 	require.Equal(t, 2, runs)
+}
+
+func onceInTransaction(ctx context.Context, runner *once.Runner, pool *pgxpool.Pool, messageID string) (int64, bool, error) {
+	invoice, replayed, err := once.Do(ctx, runner, messageID, func(ctx context.Context) (id int64, err error) {
+		tx, err := pool.Begin(ctx)
+		if err != nil {
+			return 0, err
+		}
+		defer tx.Rollback(ctx)
+		if err := tx.QueryRow(ctx, "INSERT INTO invoices DEFAULT VALUES RETURNING id").Scan(&id); err != nil {
+			return 0, err
+		}
+		if err := once.Save(ctx, pglock.Tx(tx), id); err != nil {
+			return 0, err
+		}
+		return id, tx.Commit(context.WithoutCancel(ctx)) // A cancelled COMMIT skips the synchronous standby.
+	})
+	return invoice, replayed, err
+}
+
+func TestRepeatedMessageInsertsOneInvoice(t *testing.T) {
+	url := pgtest.Database(t)
+	pgtest.Exec(t, url, "CREATE TABLE invoices (id bigserial)")
+	pool := pgtest.Pool(t, url)
+	require.NoError(t, pglock.Migrate(t.Context(), pool))
+	locks, err := pglock.New(pool)
+	require.NoError(t, err)
+	defer locks.Close()
+	runner, err := once.New(locks, "invoices", time.Hour, once.WithTransactions())
+	require.NoError(t, err)
+
+	for _, repeated := range []bool{false, true} {
+		invoice, replayed, err := onceInTransaction(t.Context(), runner, pool, "message")
+		require.NoError(t, err)
+		require.EqualValues(t, 1, invoice)
+		require.Equal(t, repeated, replayed)
+	}
 }

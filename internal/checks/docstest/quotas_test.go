@@ -31,8 +31,8 @@ func quotaSetup(locks lock.Locker, key, user keyfuncs.Func) func(http.Handler) h
 	if err != nil {
 		log.Fatal(err)
 	}
-	guard := httplock.New(locks, key, middleware.WithQuota(budget))
-	return guard
+	guarded := httplock.New(locks, key, middleware.WithQuota(budget))
+	return guarded
 }
 
 func quotaSettle(r *http.Request, tokens int64) (err error) {

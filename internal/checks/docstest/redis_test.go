@@ -2,15 +2,19 @@ package docstest_test
 
 import (
 	"net/http"
+	"testing"
 	"time"
 
 	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
 // These functions compile the code in docs/operation/redis.md and docs/operation/outages.md.
@@ -29,8 +33,33 @@ func _() []redis.UniversalClient {
 
 func _(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
 	local := memlock.New() // share it between all guards of a Locker
-	guard := httplock.New(locks, key,
+	guarded := httplock.New(locks, key,
 		middleware.WithOutageWait(5*time.Second), // wait for the store first
 		middleware.WithFallback(local))           // then lock only inside this pod
-	return guard
+	return guarded
+}
+
+func openQuorum(addrs []string) (*redislock.Locker, []redis.UniversalClient, error) {
+	var clients []redis.UniversalClient
+	for _, addr := range addrs { // three or more servers
+		clients = append(clients, redis.NewClient(&redis.Options{Addr: addr}))
+	}
+	locks, err := redislock.NewQuorum(clients) // or redsynclock.NewQuorum
+	return locks, clients, err
+}
+
+func TestQuorumGrantsAKey(t *testing.T) {
+	var addrs []string
+	for _, server := range redistest.StartMasters(t, 3) {
+		addrs = append(addrs, server.Addr())
+	}
+	locks, clients, err := openQuorum(addrs)
+	require.NoError(t, err)
+	for _, client := range clients {
+		t.Cleanup(func() { _ = client.Close() })
+	}
+	defer locks.Close()
+
+	handler := httplock.New(locks, keyfuncs.Path)(respondWith(http.StatusCreated))
+	require.Equal(t, http.StatusCreated, call(handler, "POST /").Code)
 }

@@ -25,8 +25,8 @@ func docsJoin(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) ht
 	if err != nil {
 		return nil, err
 	}
-	guard := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user))
-	return guard, nil
+	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user))
+	return guarded, nil
 }
 
 func docsReplay(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) http.Handler, error) {

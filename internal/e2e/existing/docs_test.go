@@ -72,8 +72,8 @@ func addUnkeyed(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, 
 	ignoreDisconnect := func(c *gin.Context) {
 		c.Request = c.Request.WithContext(context.WithoutCancel(c.Request.Context()))
 	}
-	guard := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithMaxHold(time.Minute))
-	router.POST("/withdrawals", ignoreDisconnect, guard, withdraw)
+	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithMaxHold(time.Minute))
+	router.POST("/withdrawals", ignoreDisconnect, guarded, withdraw)
 	return nil
 }
 
@@ -97,8 +97,8 @@ func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer g
 		return err
 	}
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
-	guard := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user))
-	router.POST("/chats/:chat/messages", guard, answer)
+	guarded := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user))
+	router.POST("/chats/:chat/messages", guarded, answer)
 	return nil
 }
 
@@ -151,8 +151,8 @@ func envelopeGuard(locks lock.Locker, key keyfuncs.Func) (gin.HandlerFunc, error
 		w.WriteHeader(http.StatusOK) // An ordinary API writes d.Status.
 		_ = json.NewEncoder(w).Encode(map[string]any{"code": d.Reason, "message": d.Detail})
 	}
-	guard := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithDeny(deny))
-	return guard, nil
+	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithDeny(deny))
+	return guarded, nil
 }
 
 func addGateway(mux *http.ServeMux, upstream *url.URL, user keyfuncs.Func, budget *quota.Budget) {
@@ -163,8 +163,8 @@ func addGateway(mux *http.ServeMux, upstream *url.URL, user keyfuncs.Func, budge
 			return nil
 		},
 	}
-	guard := httplock.New(lock.Open, user, middleware.WithQuota(budget), middleware.WithJoin(join.New(nil)))
-	mux.Handle("POST /v1/", guard(proxy))
+	guarded := httplock.New(lock.Open, user, middleware.WithQuota(budget), middleware.WithJoin(join.New(nil)))
+	mux.Handle("POST /v1/", guarded(proxy))
 }
 
 func shipOrder(ctx context.Context, locks lock.Locker, ship func(context.Context) error) error {
