@@ -31,6 +31,7 @@ var rowChecks = map[string]func(t *testing.T, s comparedService, cell string){
 	"Longest wait before 429":    checkWait,
 	"Longest run before 504":     checkLongestRun,
 	"Response is kept":           checkRetention,
+	"Resume log is kept":         checkResumeLog,
 	"Handler after a disconnect": checkDisconnect,
 	"Retry after 400":            checkRetryAfter(respondWith(http.StatusBadRequest)),
 	"Retry after 500":            checkRetryAfter(respondWith(http.StatusInternalServerError)),
@@ -150,6 +151,29 @@ func checkRetention(t *testing.T, s comparedService, cell string) {
 		time.Sleep(2 * time.Second)
 	}
 	assert.Equal(t, "runs", attempt())
+}
+
+func checkResumeLog(t *testing.T, s comparedService, cell string) {
+	stream := func(changes ...sitetest.Change) string {
+		pod := s.startPod(func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Type", "text/event-stream")
+			fmt.Fprint(w, "data: one\n\ndata: two\n\n")
+		})
+		defer pod.locks.Close()
+		return pod.post(changes...).Text
+	}
+	firstID := regexp.MustCompile(`id: (\S+)`).FindStringSubmatch(stream())
+	if cell == "–" {
+		assert.Nil(t, firstID)
+		return
+	}
+
+	require.NotNil(t, firstID)
+	reconnect := sitetest.Set("Last-Event-ID", firstID[1])
+	time.Sleep(durationIn(t, cell) - time.Second)
+	assert.Contains(t, stream(reconnect), "data: two")
+	time.Sleep(2 * time.Second)
+	assert.Contains(t, stream(reconnect), "stream_gone")
 }
 
 func checkDisconnect(t *testing.T, s comparedService, cell string) {
