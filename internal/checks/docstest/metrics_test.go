@@ -13,6 +13,7 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/metrics"
 	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/tracing"
@@ -35,12 +36,15 @@ func TestMetricsSetUp(t *testing.T) {
 	mux.Handle("POST /orders/{id}/pay", guarded(pay))
 	mux.Handle("GET /metrics", promhttp.Handler())
 
-	guarded = httplock.New(locks, keyfuncs.Path, middleware.WithObserver(tracing.Observer(observe)))
-
 	defer prometheus.Unregister(m)
-	mux.Handle("POST /traced", guarded(pay))
+	mux.Handle("POST /traced", tracedGuard(locks, observe)(pay))
 	for path, route := range map[string]string{"/orders/7/pay": "POST /orders/{id}/pay", "/traced": "POST /traced"} {
 		mux.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("POST", path, nil))
 		require.HTTPBodyContains(t, mux.ServeHTTP, "GET", "/metrics", nil, `reqlock_requests_total{outcome="served",route="`+route+`"} 1`)
 	}
+}
+
+func tracedGuard(locks lock.Locker, observe lock.Observer) func(http.Handler) http.Handler {
+	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithObserver(tracing.Observer(observe)))
+	return guarded
 }
