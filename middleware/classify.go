@@ -93,7 +93,11 @@ func (req *request) identify(body []byte, plan Plan) (err error) {
 		req.work = fingerprint.Digest(nil).With(req.work, req.stream.Caller).Sum()
 	}
 	if plan.Records {
-		req.entry = &entry{Entry: Entry{Key: req.key, Name: name, Work: work, Keyed: keyed, LegacyWork: legacy}, detach: plan.Detach}
+		req.entry = &entry{
+			Entry:          Entry{Key: req.key, Name: name, Work: work, Keyed: keyed, LegacyWork: legacy},
+			idempotencyKey: plan.Key,
+			detach:         plan.Detach,
+		}
 	}
 	return nil
 }

@@ -145,7 +145,7 @@ var reasons = map[Reason]struct {
 	OutcomeUnknown:    {http.StatusConflict, "the outcome of an earlier request with this Idempotency-Key is unknown" + checkOutcome},
 	CutShort:          {http.StatusConflict, "an earlier request with this Idempotency-Key did not finish its response" + checkOutcome},
 	ResponseTooLarge:  {http.StatusConflict, "an earlier request with this Idempotency-Key finished, but its response was too large to store"},
-	Reused:            {http.StatusUnprocessableEntity, "this Idempotency-Key was already used with a different body, query or header; use a new Idempotency-Key for a new request"},
+	Reused:            {http.StatusUnprocessableEntity, "an earlier request already used this Idempotency-Key with a different body, query or header" + checkOutcome},
 	BodyConsumed:      {http.StatusInternalServerError, "the server cannot check the Idempotency-Key of this request"},
 	BadEventID:        {http.StatusBadRequest, "the Last-Event-ID is malformed"},
 	StreamGone:        {http.StatusGone, "the stream cannot be resumed from this Last-Event-ID"},

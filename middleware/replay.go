@@ -139,9 +139,10 @@ var (
 // An entry describes the record of a request.
 type entry struct {
 	Entry
-	detach     time.Duration // Plan.Detach
-	claimed    bool          // whether an earlier attempt with this Idempotency-Key has a claim
-	claimFence uint64        // fence of that claim, or 0 if the Recorder does not report it
+	idempotencyKey string        // Plan.Key; "" for a webhook
+	detach         time.Duration // Plan.Detach
+	claimed        bool          // whether an earlier attempt with this Idempotency-Key has a claim
+	claimFence     uint64        // fence of that claim, or 0 if the Recorder does not report it
 }
 
 // keyed reports whether the request has an Idempotency-Key. e may be nil.
@@ -156,9 +157,11 @@ func (req *request) lookUp() (out outcome, done bool) {
 	if req.entry == nil {
 		return outcome{}, false
 	}
-	err := req.guard.recorder.Replay(req.client, req.featureRequest(), req.entry.Entry)
-	for !errors.Is(err, ErrBrokenOff) && req.outageWait.Again(req.r.Context(), outage.LookUp, err) {
-		err = req.guard.recorder.Replay(req.client, req.featureRequest(), req.entry.Entry)
+	err := req.replay()
+	if isReused(err) {
+		if changed := req.identifyWithOtherAccept(); changed {
+			err = req.replay()
+		}
 	}
 	switch {
 	case err == nil, errors.Is(err, ErrBrokenOff):
@@ -173,6 +176,19 @@ func (req *request) lookUp() (out outcome, done bool) {
 		return req.rejectShared(err), true
 	}
 	return outcome{}, false
+}
+
+// replay calls Recorder.Replay, and waits for the end of an outage.
+func (req *request) replay() error {
+	for {
+		err := req.guard.recorder.Replay(req.client, req.featureRequest(), req.entry.Entry)
+		if errors.Is(err, ErrBrokenOff) {
+			return err
+		}
+		if again := req.outageWait.Again(req.r.Context(), outage.LookUp, err); !again {
+			return err
+		}
+	}
 }
 
 // mayRunUnrecorded reports whether the handler may run although the Recorder failed
@@ -233,8 +249,12 @@ func (req *request) claimRecord() (out outcome, done bool) {
 	}
 	err := context.Cause(req.ctx)
 	if err == nil {
-		fence := operation.Fence(req.holder().lease)
-		req.claim, err = req.guard.recorder.Claim(req.w, req.r.WithContext(req.ctx), req.entry.Entry, fence)
+		req.claim, err = req.sendClaim()
+	}
+	if isReused(err) { // At lookUp, the earlier attempt was still waiting for the key.
+		if changed := req.identifyWithOtherAccept(); changed {
+			req.claim, err = req.sendClaim()
+		}
 	}
 	if req.claim != nil && req.stream == nil { // acquire has done it for a stream
 		req.surviveDisconnect()
@@ -256,6 +276,11 @@ func (req *request) claimRecord() (out outcome, done bool) {
 		return outcome{}, false
 	}
 	return req.reject(err), true
+}
+
+func (req *request) sendClaim() (Claim, error) {
+	fence := operation.Fence(req.holder().lease)
+	return req.guard.recorder.Claim(req.w, req.r.WithContext(req.ctx), req.entry.Entry, fence)
 }
 
 // store replaces the claim with the response, or drops the claim if the handler did not run.
