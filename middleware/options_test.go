@@ -116,6 +116,8 @@ func TestMismatchedSetUpsWarn(t *testing.T) {
 	assert.Equal(t, "quota/local_store", problems(store, withLimit()))
 	assert.Equal(t, "join/other_locker", problems(mutexes, middleware.WithJoin(join.New(store))))
 	assert.Equal(t, "replay/local_locks", problems(memlock.New(), middleware.WithReplay(replay.New(store, time.Hour))))
+	assert.Equal(t, "replay/no_locks", problems(lock.Open, middleware.WithReplay(replay.New(store, time.Hour))))
+	assert.Empty(t, problems(memlock.New(), withRecords(), middleware.WithFallback(lock.Open)))
 	assert.Equal(t, "quota/repeated_option", problems(memlock.New(), withLimit(), withLimit()))
 	assert.Empty(t, problems(mutexes, middleware.WithJoin(join.New(nil)), middleware.WithReplay(replay.New(store, time.Hour))))
 }

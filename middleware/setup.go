@@ -11,6 +11,7 @@ import (
 	"github.com/reqlock/reqlock/internal/runs"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/internal/stores/optional"
+	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // These set-ups protect less than they appear to. They are warnings and not errors, because
@@ -36,6 +37,11 @@ var (
 		Feature: degrade.Replay, Cause: "local_locks",
 		Message: "the records are shared but memlock locks only this process, so a retry on another pod can get a false outcome_unknown: " +
 			"use a shared Locker and replay.For(locker)",
+	}
+	noLocks = degrade.Problem{
+		Feature: degrade.Replay, Cause: "no_locks",
+		Message: "nothing is recorded under lock.Open, so every retry runs again: " +
+			"use another Locker; if a user's requests must run concurrently, add the Idempotency-Key to the guard's key",
 	}
 	foreignSharer = degrade.Problem{
 		Feature: degrade.Join, Cause: "other_locker",
@@ -78,6 +84,7 @@ func (g *Guard) checkSetUp() {
 		}
 	}
 	warnIf(g.budgetReplaced, budgetReplaced)
+	warnIf(g.recorder != nil && g.locks == lock.Open, noLocks)
 	warnIf(g.preset.PerKey && (g.verifyReplaced || g.caller != nil || g.fingerprint != nil || g.ignoredHeaders != nil || g.grace > 0), eventOptions)
 	if _, own := g.recorder.(optional.PresetRecorder); !own && (g.preset.Configured || g.preset.KeyRequired) {
 		_, keyMissing := g.recorder.Plan(&http.Request{Method: http.MethodPost, URL: new(url.URL), Header: http.Header{}, Body: http.NoBody})
