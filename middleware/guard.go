@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/http"
 	"sync"
+	"sync/atomic"
 
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
@@ -29,6 +30,8 @@ type Guard struct {
 	routes    sync.Map // route name to *telemetry.Route
 	problems  degrade.Reporter
 	outages   outage.Tracker
+
+	serverChecked atomic.Bool // whether checkServer has seen a request
 }
 
 // NewGuard returns a Guard that derives a key from each request and locks it in locks. Guards
@@ -93,6 +96,7 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 		adapter.Bypass(&g.problems)
 		return true
 	}
+	g.checkServer(r.Context())
 	req := g.newRequest(w, r, next)
 	defer req.buffers.Close()
 	if err := req.verify(); err != nil {

@@ -1,10 +1,12 @@
 package middleware
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"net/http"
 	"net/url"
+	"runtime/debug"
 	"strings"
 
 	"github.com/reqlock/reqlock/internal/guard/degrade"
@@ -70,6 +72,11 @@ var (
 		Message: "a disconnect cancelled a recorded handler, because an outer guard without WithReplay holds its key: " +
 			"skip the outer guard on this route, or move WithReplay to it",
 	}
+	underFasthttp = degrade.Problem{
+		Feature: degrade.Guard, Cause: "fasthttp",
+		Message: "fasthttp and Fiber are not supported, so handlers can run without the lock and retries can get a false 200: " +
+			"serve this route with net/http",
+	}
 	stopGuarded = degrade.Problem{
 		Feature: degrade.Guard, Cause: "guarded_stop",
 		Message: "the stop route is behind a guard, so it waits for the handler that it must stop: remove the guard from that route",
@@ -106,6 +113,21 @@ func (g *Guard) checkSetUp() {
 	}
 	_, linksProcesses := g.locks.(runs.Linker)
 	warnIf(g.sharer != nil && g.sharer.Across() && !linksProcesses, foreignSharer)
+}
+
+// checkServer warns if the guard's first request comes from fasthttp. Fiber's adaptor runs the
+// handler after the guard has returned, and fasthttp overwrites the strings that keys refer to.
+func (g *Guard) checkServer(ctx context.Context) {
+	if g.serverChecked.Load() {
+		return
+	}
+	g.serverChecked.Store(true)
+
+	// Outer middleware can hide the types of the writer and the context, but not the callers.
+	// Match the directory, because an inlined closure is named after the package that calls it.
+	if bytes.Contains(debug.Stack(), []byte("/fasthttpadaptor/")) {
+		g.problems.Report(ctx, underFasthttp, nil)
+	}
 }
 
 // checkInner warns about the options of g that have no effect, because outer holds the key.
