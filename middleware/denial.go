@@ -165,8 +165,10 @@ func (r Reason) final() bool {
 	return r == OutcomeUnknown || r == CutShort || r == ResponseTooLarge || r == InsufficientQuota
 }
 
-// A DenyFunc writes the response to a denied request. If it writes nothing, the client gets
-// only the status. It is called concurrently, on the request's goroutine, while the request
+// A DenyFunc writes the response to a denied request. It must write the status before a body,
+// because the status is otherwise 200. If it writes nothing, the client gets only Denial.Status.
+//
+// A DenyFunc is called concurrently, on the request's goroutine, while the request
 // holds no lock. The exception is the error event for a model call that a quota has rejected.
 //
 // Before the call, the guard removes the headers that describe a stopped handler's body, and

@@ -150,6 +150,9 @@ func WithSkip(skip func(*http.Request) bool) Option {
 }
 
 // WithDeny sets the function that writes a [Denial]. The default is [ProblemJSON].
+//
+// The function must write the status, with w.WriteHeader(d.Status), before it writes a body.
+// Otherwise the client gets the denial with status 200.
 func WithDeny(deny DenyFunc) Option {
 	return base.Option(required("WithDeny: the function", deny), func(c *config) { c.deny = deny })
 }
