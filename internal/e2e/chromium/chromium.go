@@ -3,6 +3,7 @@ package chromium
 
 import (
 	"context"
+	"os/exec"
 	"testing"
 	"time"
 
@@ -78,10 +79,22 @@ func borrow(t *testing.T) context.Context {
 	return c.ctx
 }
 
+// program returns the path of Chromium or Google Chrome. scripts/test looks for the same names.
+func program(t *testing.T) string {
+	t.Helper()
+	for _, name := range []string{"chromium", "google-chrome", "/Applications/Google Chrome.app/Contents/MacOS/Google Chrome"} {
+		if path, err := exec.LookPath(name); err == nil {
+			return path
+		}
+	}
+	testkit.Missing(t, "chromium is not installed: run apt-get install chromium, or brew install --cask google-chrome")
+	return ""
+}
+
 func start(t *testing.T) process {
 	t.Helper()
 	ctx, stop := chromedp.NewExecAllocator(context.Background(),
-		chromedp.ExecPath(testkit.Program(t, "chromium", "apt-get install chromium, or brew install --cask chromium")),
+		chromedp.ExecPath(program(t)),
 		chromedp.Headless,
 		chromedp.NoSandbox,
 		chromedp.DisableGPU,

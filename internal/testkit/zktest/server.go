@@ -82,8 +82,9 @@ func classpath(t testing.TB) string {
 	for _, path := range []string{
 		// Debian's manifest omits netty-codec, which TLS needs.
 		"/usr/share/java/zookeeper.jar:/usr/share/java/netty-codec.jar:/usr/share/java/slf4j-simple.jar",
-		"/opt/homebrew/opt/zookeeper/libexec/*",
-		"/usr/local/opt/zookeeper/libexec/*",
+		// Homebrew has the jars in libexec/lib, or in libexec for older versions.
+		"/opt/homebrew/opt/zookeeper/libexec/*:/opt/homebrew/opt/zookeeper/libexec/lib/*",
+		"/usr/local/opt/zookeeper/libexec/*:/usr/local/opt/zookeeper/libexec/lib/*",
 	} {
 		if found, _ := filepath.Glob(filepath.SplitList(path)[0]); len(found) > 0 {
 			return path
