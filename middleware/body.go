@@ -151,7 +151,16 @@ func bodyMayStream(r *http.Request, body io.ReadCloser) bool {
 	if r.ProtoMajor == 3 && (r.Method == http.MethodGet || r.Method == http.MethodHead || r.Method == http.MethodDelete) {
 		return false // quic-go reports an unknown length for a request without a body
 	}
-	return r.ContentLength < 0 && body == r.Body && !reqbody.Received(r)
+	return r.ContentLength < 0 && sameBody(body, r.Body) && !reqbody.Received(r)
+}
+
+// sameBody is like ==, which panics for some wrappers, such as a struct value with a func field.
+// Two such wrappers count as the same body if they have the same type.
+func sameBody(a, b io.ReadCloser) bool {
+	if reflect.ValueOf(a).Comparable() {
+		return a == b
+	}
+	return reflect.TypeOf(a) == reflect.TypeOf(b)
 }
 
 // maxReadAhead is the size of the largest body that is read before a request waits.

@@ -415,3 +415,21 @@ func TestConsumedBodyInterruptsInsteadOfJoining(t *testing.T) {
 		require.True(t, order("bread", nothing))
 	})
 }
+
+func TestChunkedBodyOfAnUncomparableTypeIsServed(t *testing.T) {
+	type uncomparable struct {
+		io.ReadCloser
+		_ func()
+	}
+	var seen guardtest.Events
+	g := newGuard(t, memlock.New(), middleware.WithJoin(join.New(nil)), middleware.WithObserver(seen.Observe))
+	r := postText("hello")
+	r.ContentLength = -1
+	r.Body = uncomparable{ReadCloser: r.Body}
+
+	require.NotPanics(t, func() {
+		w := recordResponse(g, r, func(w http.ResponseWriter, r *http.Request) { _, _ = io.Copy(w, r.Body) })
+		assert.Equal(t, "hello", w.Body.String())
+	})
+	assert.Equal(t, "join/body_length_unknown", seen.Problems(), "the guard must leave the stream to the handler")
+}
