@@ -74,6 +74,53 @@ func TestRelayForwardsTheBodyAndSelectedHeaders(t *testing.T) {
 	}
 }
 
+func TestUpstreamGetsTheTokenLimitUnderANameThatItAccepts(t *testing.T) {
+	t.Parallel()
+	const older, newer = `"max_tokens":7`, `"max_completion_tokens":7`
+	for _, tt := range []struct {
+		model, limit string
+		received     []string
+		status       int
+	}{
+		{"llama3.2", newer, []string{older}, 200},
+		{"gpt-oss:20b", newer, []string{older}, 200},
+		{"llama3.2", `"max_tokens":null,` + newer, []string{older}, 200},
+		{"llama3.2", `"max_tokens":9,` + newer, []string{`"max_tokens":9,` + newer}, 200},
+		{"gpt-5", newer, []string{newer}, 200},
+		{"openai/o3", newer, []string{newer}, 200},
+		{"alias-of-openai", newer, []string{older, newer}, 200},
+		{"alias-of-openai", older, []string{older}, 400},
+		{"unknown", newer, []string{older}, 400},
+	} {
+		t.Run(tt.model+" "+tt.limit, func(t *testing.T) {
+			received := make(chan string, 8)
+			base := startRelay(t, "", func(w http.ResponseWriter, r *http.Request) {
+				body, _ := io.ReadAll(r.Body)
+				received <- string(body)
+				switch {
+				case tt.model == "unknown":
+					chatapi.WriteError(w, chatapi.BadRequest("The model does not exist."))
+				case tt.model == "alias-of-openai" && gjson.GetBytes(body, "max_tokens").Exists():
+					chatapi.WriteError(w, chatapi.BadRequest("Use 'max_completion_tokens' instead."))
+				default:
+					fmt.Fprint(w, `{}`)
+				}
+			})
+			bodyWith := func(limit string) string {
+				return fmt.Sprintf(`{"model":%q,%s,"messages":[{"role":"user","content":"a < b"}]}`, tt.model, limit)
+			}
+
+			a := roundTrip(t, newRequest(t, "POST", base+"/v1/chat/completions", bodyWith(tt.limit)))
+			assert.Equal(t, tt.status, a.status)
+			assert.NotContains(t, a.body, "upstream_failed", "the client must get the upstream's own error")
+			require.Len(t, received, len(tt.received))
+			for _, limit := range tt.received {
+				assert.JSONEq(t, bodyWith(limit), <-received)
+			}
+		})
+	}
+}
+
 func TestUpstreamURLCanHaveAnyPath(t *testing.T) {
 	t.Parallel()
 	up := serveTest(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.Method, " ", r.URL.Path) }))
@@ -98,6 +145,7 @@ func TestUpstreamErrors(t *testing.T) {
 		{"OpenAI's format", 429, `{"error":{"message":"m","type":"insufficient_quota","param":null,"code":"insufficient_quota"}}`, 429, "insufficient_quota", `"message":"m"`},
 		{"HTML page of a proxy", 502, `<h1>Bad Gateway</h1>`, 502, "upstream_failed", "502 Bad Gateway"},
 		{"error is a string", 400, `{"error":"no"}`, 400, "upstream_failed", "400 Bad Request"},
+		{"base URL without /v1", 404, `404 page not found`, 404, "upstream_failed", "usually ends with /v1"},
 		{"redirect", 307, ``, 502, "upstream_failed", "307 Temporary Redirect"},
 		{"invalid API key", 401, `{"error":{"message":"Incorrect API key provided: sk-ou*s"}}`, 401, "invalid_api_key", "this server's API key"},
 	}

@@ -57,8 +57,13 @@ func relayError(w http.ResponseWriter, resp *http.Response, body []byte) {
 		chatapi.WriteBody(w, resp.StatusCode, body)
 		return
 	}
+
 	slog.Error("upstream response is not in OpenAI's format; check -upstream", "url", resp.Request.URL, "status", resp.Status)
-	chatapi.WriteError(w, &chatapi.Error{Status: status, Message: "The upstream failed with " + resp.Status + ".", Code: "upstream_failed"})
+	message := "The upstream failed with " + resp.Status + "."
+	if status == http.StatusNotFound {
+		message += " Check the model's name, and the base URL in -upstream, which usually ends with /v1."
+	}
+	chatapi.WriteError(w, &chatapi.Error{Status: status, Message: message, Code: "upstream_failed"})
 }
 
 // writeUnauthorized explains an upstream 401. Otherwise users would assume that

@@ -22,8 +22,8 @@ const (
 	maxResponse   = 16 << 20 // size limit for a response that is not streamed
 )
 
-// A Relay forwards requests to one API. It never retries, because the provider
-// may already have charged for a request whose response was lost.
+// A Relay forwards requests to one API. It never repeats a request whose response
+// was lost, because the provider may already have charged for it.
 type Relay struct {
 	base   *url.URL
 	apiKey string
@@ -52,26 +52,32 @@ func (*Relay) Validate([]byte) *chatapi.Error { return nil }
 // Complete forwards the chat request in body. Cancelling r's context cancels the
 // upstream request.
 func (rl *Relay) Complete(w http.ResponseWriter, r *http.Request, body []byte) {
-	rl.forward(w, r, "chat/completions", body)
-}
-
-// Models forwards a request for the list of models.
-func (rl *Relay) Models(w http.ResponseWriter, r *http.Request) {
-	rl.forward(w, r, "models", nil)
-}
-
-func (rl *Relay) forward(w http.ResponseWriter, r *http.Request, path string, body []byte) {
-	resp, err := rl.send(r, path, body)
+	resp, err := rl.sendChat(r, body)
 	if err != nil {
 		writeNetworkError(w, r, err)
 		return
 	}
+	rl.relayResponse(w, r, resp)
+}
+
+// Models forwards a request for the list of models.
+func (rl *Relay) Models(w http.ResponseWriter, r *http.Request) {
+	resp, err := rl.send(r, "models", nil)
+	if err != nil {
+		writeNetworkError(w, r, err)
+		return
+	}
+	rl.relayResponse(w, r, resp)
+}
+
+func (rl *Relay) relayResponse(w http.ResponseWriter, r *http.Request, resp *http.Response) {
 	defer resp.Body.Close()
 	copyHeaders(w.Header(), resp.Header)
 	if resp.StatusCode < 300 && chatapi.IsStream(resp.Header) {
 		relayStream(w, r, resp.Body)
 		return
 	}
+
 	// Read everything first, so that a truncated response gets an error status.
 	answer, err := io.ReadAll(http.MaxBytesReader(nil, resp.Body, maxResponse))
 	switch {
