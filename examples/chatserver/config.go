@@ -262,10 +262,16 @@ func parseRedis(addr string) (*redis.Options, error) {
 		}
 		return &redis.Options{Addr: net.JoinHostPort(cmp.Or(host, "localhost"), port)}, nil
 	}
+
+	u, err := url.Parse(addr)
+	if err != nil {
+		return nil, errors.New("-redis: " + must)
+	}
 	o, err := redis.ParseURL(addr)
 	if err != nil {
-		if errors.As(err, new(*url.Error)) {
-			return nil, errors.New("-redis: " + must)
+		// A / or ? in the password starts the path or the query, which err quotes.
+		if strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") {
+			return nil, errors.New("-redis: special characters in the password must be percent-encoded, such as %2F for /")
 		}
 		return nil, fmt.Errorf("-redis: %s: %w", must, err)
 	}

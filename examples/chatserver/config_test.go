@@ -96,6 +96,8 @@ func TestParseConfigErrors(t *testing.T) {
 		{"-redis=", "-redis: must be host:port or a URL such as redis://:password@localhost:6379/0"},
 		{"-redis=secret@h:1", "-redis: must be host:port or a URL such as redis://:password@localhost:6379/0"},
 		{"-redis=redis://u:secret@h:x", "-redis: must be host:port or a URL such as redis://:password@localhost:6379/0"},
+		{"-redis=redis://u:/secret@h:1", "-redis: special characters in the password must be percent-encoded, such as %2F for /"},
+		{"-redis=redis://u:1?secret@h:1", "-redis: special characters in the password must be percent-encoded, such as %2F for /"},
 		{"-redis=http://h", "-redis: must be host:port or a URL such as redis://:password@localhost:6379/0: redis: invalid URL scheme: http"},
 		{"-upstream=", "-upstream: must be an http or https URL without a query, such as https://api.openai.com/v1"},
 		{"-upstream=http://h/v1/chat/completions", "-upstream: must be the base URL: remove /chat/completions"},
