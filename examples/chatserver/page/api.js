@@ -20,9 +20,10 @@ export function newID() {
 //
 //   onStart(role)            the response begins: leader, queued, joined or replayed
 //   onToken(text, eventID)   an event has arrived; text can be empty
+//   onFinish(reason)         the finish_reason has arrived
 //   onUsage(usage)           optional; the token counts have arrived
 export async function chat(request) {
-  const { session, model, messages, onStart, onToken, onUsage } = request;
+  const { session, model, messages, onStart, onToken, onFinish, onUsage } = request;
   const headers = { "Content-Type": "application/json", ...request.headers };
   if (session) headers["X-Session-ID"] = session;
   const body = JSON.stringify({ model, messages, stream: true, stream_options: onUsage && { include_usage: true } });
@@ -34,7 +35,9 @@ export async function chat(request) {
     const chunk = parse(data);
     if (chunk.error) throw new ChatError(String(chunk.error.message), { code: String(chunk.error.code ?? "") });
     if (chunk.usage) onUsage?.(chunk.usage);
-    onToken(chunk.choices?.[0]?.delta?.content ?? "", id);
+    const choice = chunk.choices?.[0];
+    if (choice?.finish_reason) onFinish(choice.finish_reason);
+    onToken(choice?.delta?.content ?? "", id);
   }
 }
 

@@ -69,12 +69,18 @@ function setRunning(on) {
 
 $("composer").addEventListener("submit", (event) => {
   event.preventDefault();
-  const text = $("text").value.trim();
-  if (!text || running || !$("user").reportValidity() || !$("session").reportValidity()) return;
+  const text = $("text").value;
+  if (!text.trim() || running || !$("user").reportValidity() || !$("session").reportValidity()) return;
   $("text").value = "";
   current().turns.push(newTurn(text, $("model").value.trim()));
   show();
   answerLastTurn();
+});
+$("text").addEventListener("keydown", (event) => {
+  const composing = event.isComposing || event.keyCode === 229; // Safari ends an IME's composition before this event.
+  if (event.key !== "Enter" || event.shiftKey || composing) return;
+  event.preventDefault();
+  $("send").click();
 });
 $("stop").addEventListener("click", () => running?.stop());
 for (const id of ["user", "session", "model"]) {

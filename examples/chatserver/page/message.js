@@ -6,7 +6,7 @@ import { answering, explain, ownRun, timing } from "/page/words.js";
 // newTurn returns the stored form of a question and its answer. The state is
 // running, complete, failed or disconnected. A disconnected turn can continue.
 export function newTurn(question, model) {
-  return { id: newID(), question, model, sent: false, answer: "", lastEventID: "", state: "running", note: "" };
+  return { id: newID(), question, model, sent: false, answer: "", lastEventID: "", finishReason: "", state: "running", note: "" };
 }
 
 // A Message receives the answer of a conversation's last turn. It calls onChange
@@ -59,9 +59,10 @@ export class Message {
         if (token) first ||= performance.now() - start;
         this.#update({ answer: turn.answer + token, lastEventID });
       },
+      onFinish: (finishReason) => this.#update({ finishReason }),
       onUsage: priced ? (usage) => this.#update({ usage }) : undefined,
     });
-    return timing(role, waited, first, performance.now() - start) + costNote(role, turn);
+    return timing(role, waited, first, performance.now() - start, turn.finishReason) + costNote(role, turn);
   }
 
   // attempt sends one request of the client, and shows why the client has to repeat it.

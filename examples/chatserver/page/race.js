@@ -82,6 +82,7 @@ class Tab {
   async run(start, model) {
     const elapsed = () => performance.now() - start;
     let first = 0;
+    let finishReason = "";
     try {
       // Without the client, the tabs show each rejection and send no Idempotency-Key.
       await chat({
@@ -97,9 +98,12 @@ class Tab {
           if (token) first ||= elapsed();
           this.answer.textContent += token;
         },
+        onFinish: (reason) => {
+          finishReason = reason;
+        },
       });
       this.ended = elapsed();
-      this.done = timing(this.role, this.started, first, this.ended);
+      this.done = timing(this.role, this.started, first, this.ended, finishReason);
     } catch (err) {
       this.ended = elapsed();
       this.failed = true;

@@ -1,10 +1,19 @@
 import { ChatError } from "/page/api.js";
 
+// earlyEndings describes each finish_reason of an answer that the model could not complete.
+const earlyEndings = new Map([
+  ["length", "cut off at the token limit"],
+  ["model_length", "cut off at the token limit"],
+  ["content_filter", "cut off by a content filter"],
+  ["error", "cut off by an error"],
+]);
+
 // timing describes a finished answer. Times are in ms since the message was sent.
-export function timing(role, waited, first, all) {
-  if (role === "resumed") return "resumed: complete, without a second run of the model";
+export function timing(role, waited, first, all, finishReason) {
+  const ending = earlyEndings.get(finishReason) ?? "complete";
+  if (role === "resumed") return `resumed: ${ending}, without a second run of the model`;
   const from = role ? `${role}: ` : "";
-  return `${from}waited ${seconds(waited)}, first token after ${seconds(first)}, complete after ${seconds(all)}`;
+  return `${from}waited ${seconds(waited)}, first token after ${seconds(first)}, ${ending} after ${seconds(all)}`;
 }
 
 // answering describes a running answer.

@@ -40,6 +40,61 @@ func TestPageChats(t *testing.T) {
 	b.until(`document.querySelector(".assistant p").textContent.includes("message 1 of")`)
 }
 
+func TestPageSendsPastedTextUnchanged(t *testing.T) {
+	parallel(t)
+	b := openPage(t, startPod(t, "-model-delay", "0"))
+	code := "    def greet():\n\t\treturn '" + strings.Repeat("你好", 2500) + "'\n"
+	b.do(chromedp.Focus(chromedp.CSS("#text")))
+	b.until(fmt.Sprintf(`document.execCommand("insertText", false, %q)`, code))
+	b.until(`!document.querySelector("#text").dispatchEvent(new KeyboardEvent("keydown", { key: "Enter", cancelable: true }))`) // Enter adds no line.
+
+	b.until(`document.querySelector(".assistant small")?.textContent.startsWith("leader: waited")`)
+	assert.Contains(t, b.texts(".assistant p")[0], "“"+code+"”")
+	b.until(`document.querySelector("#text").value === ""`)
+}
+
+func TestEnterDoesNotSendWithShiftOrDuringComposition(t *testing.T) {
+	parallel(t)
+	b := openPage(t, startPod(t))
+	b.do(chromedp.SendKeys(chromedp.CSS("#text"), "a"), chromedp.KeyEvent("\r", chromedp.KeyModifiers(chromedp.ModifierShift)))
+	for _, composition := range []string{"isComposing: true", "keyCode: 229"} {
+		b.until(`document.querySelector("#text").dispatchEvent(new KeyboardEvent("keydown", { key: "Enter", cancelable: true, ` + composition + ` }))`)
+	}
+
+	require.Empty(t, b.texts(".entry"))
+	b.until(`document.querySelector("#text").value === "a\n"`)
+}
+
+func TestPageSaysThatAnAnswerWasCut(t *testing.T) {
+	parallel(t)
+	end := make(chan struct{})
+	mux := http.NewServeMux()
+	mux.HandleFunc("/models", demomodel.Model{}.Models)
+	mux.HandleFunc("/chat/completions", func(w http.ResponseWriter, _ *http.Request) {
+		events := chatapi.StartStream(w)
+		events.Send(json.RawMessage(`{"choices":[{"delta":{"content":"Hi"},"finish_reason":"length"}]}`))
+		select {
+		case <-end:
+		case <-t.Context().Done():
+		}
+		events.Send(json.RawMessage(`{"choices":[]}`))
+		events.Done()
+	})
+	p := startPod(t, "-upstream", serveTest(t, mux))
+	b := openPage(t, p)
+
+	b.say("hello")
+	b.until(`document.querySelector(".assistant p")?.textContent === "Hi"`)
+	b.load(p) // The resumed stream does not repeat the finish_reason.
+	close(end)
+	b.until(`!document.querySelector("#send").disabled`)
+	assert.Contains(t, b.texts(".assistant small")[0], "resumed: cut off at the token limit")
+
+	b.do(chromedp.Click(chromedp.CSS("[data-race=users]")))
+	b.until(`document.querySelectorAll(".tab[data-state=done]").length === 2`)
+	assert.Contains(t, b.texts(".tab .status")[0], "cut off at the token limit after")
+}
+
 func TestPageShowsCosts(t *testing.T) {
 	parallel(t)
 	b := openPage(t, startPod(t, "-prices", "examples/chatserver/prices.csv", "-cost-per-month", "1"))
