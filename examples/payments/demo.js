@@ -1,8 +1,9 @@
-// This file adds the demo's buttons to the payment page. Delete demo.* in your copy.
+// This file adds the demo's links and buttons to the payment page. Delete demo.* in your copy.
 import { check, createClient } from "/reqlock.js";
 
 const section = await check(await fetch("/demo/demo.html"));
 document.querySelector("main")?.insertAdjacentHTML("beforeend", await section.text());
+document.body.prepend(/** @type {HTMLElement} */ (document.querySelector("#orders")));
 
 const buttons = /** @type {HTMLDivElement} */ (document.querySelector("#scenarios"));
 const result = /** @type {HTMLDivElement} */ (document.querySelector("#result"));

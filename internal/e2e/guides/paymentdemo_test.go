@@ -19,6 +19,7 @@ func TestPaymentDemoButtonsShowEachRequestAndOneCharge(t *testing.T) {
 	b := tab{t, chromium.Tab(t)}
 	b.do(chromedp.Navigate("http://" + demo.addr))
 	b.until(`!!document.querySelector("#demo")`)
+	b.hasText("body > nav", "Order 7 Order 42")
 
 	// A request that gets 409 is repeated, and the number of repetitions depends on timing.
 	const finalResponses = `[...document.querySelector("tbody").rows]

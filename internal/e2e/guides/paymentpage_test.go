@@ -93,6 +93,7 @@ func TestPaymentPageShowsTheProvidersReasonAsText(t *testing.T) {
 
 	b.until(`performance.getEntriesByType("resource").every(({ name }) => name.startsWith(location.origin + "/"))`)
 	assert.Equal(t, http.StatusNotFound, s.pods[0].send(t, "ann", "POST /demo/orders", "").StatusCode)
+	assert.NotContains(t, bodyOf(t, s.pods[0].send(t, "ann", "GET /", "")), "Order 42", "only the demo links to its orders")
 }
 
 func TestPaymentPageShowsTheStateAfterAReload(t *testing.T) {
