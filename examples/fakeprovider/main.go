@@ -9,13 +9,14 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/reqlock/reqlock/examples/fakeprovider/simulator"
 )
 
 func main() {
-	cfg := simulator.Config{WebhookSecret: os.Getenv("WEBHOOK_SECRET")}
+	cfg := simulator.Config{WebhookSecret: strings.TrimSpace(os.Getenv("WEBHOOK_SECRET"))}
 	address := flag.String("listen", "localhost:8083", "address to listen on")
 	flag.DurationVar(&cfg.Delay, "delay", 2*time.Second, "duration of a charge or a refund")
 	flag.DurationVar(&cfg.KeyLifetime, "key-lifetime", 24*time.Hour, "time after which an Idempotency-Key is forgotten")

@@ -22,17 +22,33 @@ type config struct {
 	demo           http.Handler // routes below /demo/; nil outside the demo
 }
 
-func readConfig() config {
-	return config{
-		addr:          cmp.Or(os.Getenv("ADDR"), "localhost:8080"),
-		databaseURL:   os.Getenv("DATABASE_URL"),
-		providerURL:   os.Getenv("PROVIDER_URL"),
-		providerKey:   os.Getenv("PROVIDER_KEY"),
-		webhookSecret: os.Getenv("WEBHOOK_SECRET"),
-		pageURL:       os.Getenv("PAGE_URL"),
-
-		publishableKey: os.Getenv("PROVIDER_PUBLISHABLE_KEY"),
+// readConfig reads the environment. It trims each value, because a secret from a file often ends with a newline.
+func readConfig() (config, error) {
+	var problems []error
+	read := func(name string) string {
+		value := strings.TrimSpace(os.Getenv(name))
+		if startsWithQuote(value) {
+			problems = append(problems, fmt.Errorf("remove the quotes around %s", name))
+		}
+		return value
 	}
+
+	cfg := config{
+		addr:          cmp.Or(read("ADDR"), "localhost:8080"),
+		databaseURL:   read("DATABASE_URL"),
+		providerURL:   read("PROVIDER_URL"),
+		providerKey:   read("PROVIDER_KEY"),
+		webhookSecret: read("WEBHOOK_SECRET"),
+		pageURL:       read("PAGE_URL"),
+
+		publishableKey: read("PROVIDER_PUBLISHABLE_KEY"),
+	}
+	return cfg, errors.Join(problems...)
+}
+
+// startsWithQuote ignores the end of value, because a valid DATABASE_URL can end with password='a b'.
+func startsWithQuote(value string) bool {
+	return strings.IndexAny(value, "\"'`“”‘’") == 0
 }
 
 // validate reports all missing settings.

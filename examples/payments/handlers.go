@@ -18,7 +18,7 @@ import (
 func (s *service) pay(c *gin.Context) {
 	ctx, card := c.Request.Context(), c.PostForm("card")
 	if card == "" {
-		c.JSON(http.StatusBadRequest, gin.H{"error": "the card is missing"})
+		c.JSON(http.StatusBadRequest, gin.H{"error": "the card is missing", "hint": "the body must be a form, such as card=pm_card_visa"})
 		return
 	}
 	o, err := s.loadOrder(ctx, c.Param("order"))

@@ -23,9 +23,14 @@ import (
 var setUpDemo func(*config) (stop func(), err error)
 
 func main() {
+	cfg, err := readConfig()
+	if err != nil {
+		log.Fatal(err)
+	}
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // A second signal ends the process immediately.
-	if err := run(ctx, readConfig()); err != nil {
+	if err := run(ctx, cfg); err != nil {
 		log.Fatal(err)
 	}
 }

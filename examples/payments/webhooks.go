@@ -27,10 +27,15 @@ type event struct {
 // receive holds the lock of the event, not that of the order. Events can arrive in any order.
 func (s *service) receive(c *gin.Context) {
 	var e event
-	if err := c.ShouldBindJSON(&e); err != nil || e.Data.Object == nil {
+	if err := c.ShouldBindJSON(&e); err != nil {
+		c.JSON(http.StatusBadRequest, gin.H{"error": "the event is not JSON in Stripe's format"})
+		return
+	}
+	if e.Data.Object == nil {
 		c.JSON(http.StatusBadRequest, gin.H{"error": "the event has no data"})
 		return
 	}
+
 	id, _ := e.Data.Object["id"].(string)
 	intentOfCharge, _ := e.Data.Object["payment_intent"].(string)
 	switch {

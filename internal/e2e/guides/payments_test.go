@@ -269,15 +269,36 @@ func TestPaymentWebhooksAreVerifiedAndCanArriveInAnyOrder(t *testing.T) {
 		{refunded, webhookSecret, 200, "true", 0, 1},
 		{succeeded, webhookSecret, 200, "", 1, 1},
 	} {
-		at, mac := time.Now().Unix()-int64(i), hmac.New(sha256.New, []byte(step.secret))
-		fmt.Fprintf(mac, "%d.%s", at, step.event)
-		resp := s.pods[i%2].send(t, "", "POST /webhooks", step.event, "Stripe-Signature", fmt.Sprintf("t=%d,v1=%x", at, mac.Sum(nil)))
+		resp := s.pods[i%2].sendEvent(t, step.event, step.secret, time.Now().Unix()-int64(i))
 		assert.Equal(t, step.status, resp.StatusCode, step)
 		assert.Equal(t, step.replayed, resp.Header.Get(replay.ReplayedHeader), step)
 		assert.Equal(t, step.paid, s.count(t, "orders WHERE paid"), step)
 		assert.Equal(t, step.refunded, s.count(t, "orders WHERE refunded"), step)
 	}
 	assert.Contains(t, s.pods[0].WaitFor("WARN webhook rejected"), "no valid signature")
+}
+
+// sendEvent sends a webhook that was signed at the given Unix time.
+func (p pod) sendEvent(t *testing.T, event, secret string, signedAt int64) *http.Response {
+	t.Helper()
+	mac := hmac.New(sha256.New, []byte(secret))
+	fmt.Fprintf(mac, "%d.%s", signedAt, event)
+	return p.send(t, "", "POST /webhooks", event, "Stripe-Signature", fmt.Sprintf("t=%d,v1=%x", signedAt, mac.Sum(nil)))
+}
+
+func TestPaymentServiceExplainsAMalformedBody(t *testing.T) {
+	t.Parallel()
+	p := startPaymentService(t, pgtest.Database(t)).pods[0]
+
+	resp := p.send(t, "ann", "POST /orders/7/pay", `{"card":"good"}`, "Idempotency-Key", "a", "Content-Type", "application/json")
+	assert.Equal(t, http.StatusBadRequest, resp.StatusCode)
+	assert.Contains(t, bodyOf(t, resp), "must be a form")
+
+	for _, event := range []string{`{"id":"a","data":{"object":{},}}`, `{"id":"b","type":1,"data":{"object":{}}}`} {
+		resp := p.sendEvent(t, event, webhookSecret, time.Now().Unix())
+		assert.Equal(t, http.StatusBadRequest, resp.StatusCode, event)
+		assert.Contains(t, bodyOf(t, resp), "JSON", event)
+	}
 }
 
 // stripe-mock checks requests against Stripe's API description. It has no state, so the simulated

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -106,10 +107,26 @@ func TestPaymentServiceExplainsWrongSettings(t *testing.T) {
 		"PAGE_URL must be":                                    {database, provider, secret, "PAGE_URL=/pay"},
 		"must start with pk_":                                 {database, provider, secret, "PROVIDER_PUBLISHABLE_KEY=sk_test_123"},
 		"table of schema.sql":                                 {database, provider, secret},
+		"remove the quotes around WEBHOOK_SECRET":             {database, provider, `WEBHOOK_SECRET="secret"`},
+		"remove the quotes around ADDR":                       {"ADDR= '127.0.0.1:0'"},
 		"set ADDR":                                            {"ADDR=" + mock},
 	} {
 		assert.Contains(t, failedStart(t, buildExample(t, "payments"), env...), message)
 	}
+}
+
+func TestPaymentServiceTrimsItsSettings(t *testing.T) {
+	t.Parallel()
+	s := startPaymentService(t, pgtest.Database(t))
+	var padded []string
+	for _, setting := range s.podEnv {
+		padded = append(padded, strings.Replace(setting, "=", "= ", 1)+"\r\n")
+	}
+	p := startPod(t, buildExample(t, "payments"), padded...)
+	assert.Equal(t, http.StatusCreated, p.post(t, "7/pay", "a", "good").StatusCode)
+
+	const event = `{"id":"a","data":{"object":{}}}`
+	assert.Equal(t, http.StatusOK, p.sendEvent(t, event, webhookSecret, time.Now().Unix()).StatusCode)
 }
 
 // The demo also finds PostgreSQL outside PATH, so this test builds it with a search for another file name.
