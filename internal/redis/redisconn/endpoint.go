@@ -111,28 +111,6 @@ func (e *Endpoint) Close() (err error) {
 	return err
 }
 
-// NewClusterClient derives a Cluster client that uses only masters. onNode receives
-// the options of each node, which can be passed to [FromOptions]. The client rarely
-// reloads the slot map on a timer, so the caller must refresh the map.
-func NewClusterClient(app *redis.ClusterOptions, timeout time.Duration, onNode func(redis.Options)) *redis.ClusterClient {
-	o := *app
-	logins := &credentials{lifetime: context.Background(), timeout: timeout}
-	o.NewClient = func(nodeOptions *redis.Options) *redis.Client {
-		onNode(*nodeOptions)
-		boundDialer(context.Background(), nodeOptions, new(Connections))
-		logins.bound(nodeOptions)
-		return app.NewClient(withRoomForLag(nodeOptions))
-	}
-	o.ReadOnly, o.RouteByLatency, o.RouteRandomly = false, false, false
-	o.ContextTimeoutEnabled = true
-	o.DialerRetries = 1
-	applyTimeout(timeout, &o.DialTimeout, &o.ReadTimeout, &o.WriteTimeout)
-	o.MinIdleConns = 0
-	o.ClusterStateReloadInterval = time.Hour
-	o.MaintNotificationsConfig = noMaintenance()
-	return redis.NewClusterClient(&o)
-}
-
 // noMaintenance sets the type of the endpoint, because go-redis would detect it with a DNS lookup
 // that blocks the creation of a client.
 func noMaintenance() *maintnotifications.Config {

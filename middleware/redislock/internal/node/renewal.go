@@ -20,7 +20,7 @@ const (
 	maxPatientBatch = 64
 
 	// patientDialSteps is the limit of a patient dial, which includes the TLS handshake.
-	patientDialSteps = 10
+	patientDialSteps = redisconn.MaxDialSteps
 
 	// closeWait is how long Close waits for the renewals in flight.
 	closeWait = 100 * time.Millisecond

@@ -66,7 +66,7 @@ func NewCluster(env *node.Env, client *redis.ClusterClient) *Router {
 		}
 		return nil
 	})
-	c.slots = redisconn.NewClusterClient(client.Options(), env.Timeouts.Step, func(o redis.Options) { c.template.CompareAndSwap(nil, &o) })
+	c.slots = redisconn.NewClusterClient(env.Lifetime, client.Options(), env.Timeouts.Step, func(o redis.Options) { c.template.CompareAndSwap(nil, &o) })
 	return &Router{Topology: c, Env: env, IsCluster: true}
 }
 
@@ -145,7 +145,7 @@ func (c *cluster) ensureMaster(addr string) *master {
 	if c.masters[addr] == nil {
 		o := *c.template.Load()
 		o.Addr, o.NodeAddress = addr, addr
-		srv := node.NewServer(c.env, "redis at "+addr, redisconn.FromOptions(&o, c.env.Timeouts.Step, c.newClient), c)
+		srv := node.NewServer(c.env, "redis at "+addr, redisconn.FromNode(o, c.env.Timeouts.Step, c.newClient), c)
 		srv.Start()
 		c.masters[addr] = &master{Server: srv, lastSeen: time.Now()}
 	}

@@ -1,0 +1,67 @@
+package redisconn
+
+import (
+	"context"
+	"runtime"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+
+	"github.com/reqlock/reqlock/internal/base/lag"
+)
+
+// MaxDialSteps is the longest DialTimeout of a derived client, as a multiple of the Endpoint's timeout.
+const MaxDialSteps = 10
+
+// FromNode returns the Endpoint of a Cluster node. newClient is the application's
+// redis.ClusterOptions.NewClient.
+//
+// newClient can change or discard any option, such as TLSConfig. FromNode therefore calls it
+// first, and derives the Endpoint's clients from the resulting model.
+func FromNode(o redis.Options, timeout time.Duration, newClient func(*redis.Options) *redis.Client) *Endpoint {
+	// The model's dialer keeps this limit, and must not end any client's dial early.
+	dialTimeout := o.DialTimeout
+	o.DialTimeout = MaxDialSteps*timeout + lag.MaxExtension
+	model := newClient(&o)
+
+	options := *model.Options()
+	e := FromOptions(&options, timeout, newClient)
+	e.Options.DialTimeout = min(e.Options.DialTimeout, dialTimeout)
+	e.clients.Store(model, nil) // stays open until Close, because its hooks can use it
+	return e
+}
+
+// NewClusterClient derives a Cluster client that uses only masters, and works until lifetime ends.
+// onNode receives the options of each node, which can be passed to [FromNode]. The client rarely
+// reloads the slot map on a timer, so the caller must refresh the map.
+func NewClusterClient(lifetime context.Context, app *redis.ClusterOptions, timeout time.Duration, onNode func(redis.Options)) *redis.ClusterClient {
+	o := *app
+	o.NewClient = func(node *redis.Options) *redis.Client {
+		onNode(*node)
+		return FromNode(*node, timeout, app.NewClient).soleClient(lifetime)
+	}
+
+	o.ReadOnly = false
+	o.RouteByLatency = false
+	o.RouteRandomly = false
+
+	o.ContextTimeoutEnabled = true
+	o.DialerRetries = 1
+	applyTimeout(timeout, &o.DialTimeout, &o.ReadTimeout, &o.WriteTimeout)
+	o.MinIdleConns = 0
+	o.ClusterStateReloadInterval = time.Hour
+	o.MaintNotificationsConfig = noMaintenance()
+	return redis.NewClusterClient(&o)
+}
+
+// soleClient returns a client that a Cluster client will own and close. go-redis does not announce
+// that it has dropped a node, so e is closed when the client is garbage collected or lifetime ends.
+func (e *Endpoint) soleClient(lifetime context.Context) *redis.Client {
+	client := e.NewClient(e.Options.PoolSize)
+	e.clients.Delete(client)
+
+	inUse, cancel := context.WithCancel(lifetime)
+	context.AfterFunc(inUse, func() { _ = e.Close() })
+	runtime.AddCleanup(client, func(cancel context.CancelFunc) { cancel() }, cancel)
+	return client
+}
