@@ -1,16 +1,22 @@
 package redislock_test
 
 import (
+	"context"
 	"crypto/tls"
 	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
 // tlsPort returns the lines of redis.conf that add a TLS port, its address, and a client's configuration.
@@ -63,5 +69,80 @@ func TestNewClientFunctionCanEnableTLS(t *testing.T) {
 			_, err := l.Records().Get(t.Context(), record)
 			require.NoError(t, err)
 		})
+	}
+}
+
+// fromAddress discards all options except the address, as functions for IAM logins often do.
+func fromAddress(o *redis.Options) *redis.Client {
+	return redis.NewClient(&redis.Options{Addr: o.Addr})
+}
+
+func TestNewClientFunctionCannotHideARestart(t *testing.T) {
+	t.Parallel()
+	server := startClusterOfOne(t)
+	var events guardtest.Events
+	l := open(t, dialCluster(t, server.Addr(), fromAddress), redislock.WithObserver(events.Observe))
+	release(t, acquire(t, l, "key", lock.Options{TTL: longTTL}))
+
+	server.Restart()
+	awaitClusterUp(t, server)
+	_, err := l.Acquire(t.Context(), "key", lock.Options{})
+	require.ErrorContains(t, err, "Redis has restarted")
+	guardtest.Await[lock.KeptBack](t, &events)
+}
+
+func TestNewClientFunctionCannotExtendTheTimeout(t *testing.T) {
+	t.Parallel()
+	server := startClusterOfOne(t)
+	l := open(t, dialCluster(t, server.Addr(), fromAddress), defaultTimeout)
+	release(t, acquire(t, l, "key", lock.Options{}))
+
+	server.Pause()
+	defer server.Resume()
+	requireAcquireFails(t, l, "key", lock.Options{})
+}
+
+// A dialCounter adds a count of the dials to a hook.
+type dialCounter struct {
+	redis.Hook
+	dials *atomic.Int64
+}
+
+func (h dialCounter) DialHook(next redis.DialHook) redis.DialHook {
+	return func(ctx context.Context, network, addr string) (net.Conn, error) {
+		h.dials.Add(1)
+		return next(ctx, network, addr)
+	}
+}
+
+func TestNewClientFunctionsHooksSeeEachDialAndCommandOnce(t *testing.T) {
+	t.Parallel()
+	server := startClusterOfOne(t)
+	before := server.Commands()
+	var dials atomic.Int64
+	seen := map[string]*atomic.Int64{"hello": {}, "ping": {}, "eval": {}, "scan": {}, "xread": {}, "cluster": {}}
+	l := open(t, dialCluster(t, server.Addr(), func(o *redis.Options) *redis.Client {
+		client := fromAddress(o)
+		client.AddHook(dialCounter{dials: &dials, Hook: beforeCommand(func(cmd redis.Cmder) {
+			if count := seen[cmd.Name()]; count != nil {
+				count.Add(1)
+			}
+		})})
+		return client
+	}))
+
+	release(t, acquire(t, l, "key", lock.Options{}))
+	_, err := l.Inspect(t.Context(), lock.Query{})
+	require.NoError(t, err)
+	_, err = l.Runs().Stream("key", "run").Read(t.Context(), 0, time.Millisecond)
+	require.NoError(t, err)
+
+	require.Positive(t, seen["cluster"].Load())
+	require.EventuallyWithT(t, func(t *assert.CollectT) { // some connections open in the background
+		assert.Equal(t, seen["hello"].Load(), dials.Load())
+		assert.EqualValues(t, 2, seen["ping"].Load())
+	}, patience, 10*time.Millisecond)
+	for name, calls := range server.Commands("eval", "scan", "xread") {
+		assert.Equal(t, calls-before[name], seen[name].Load(), name)
 	}
 }

@@ -102,11 +102,11 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 		return nil, err
 	}
 	env, cancel := c.newEnv()
+	checkHooks(env, client)
 	var router *route.Router
 	if isCluster {
 		router = route.NewCluster(env, cluster)
 	} else {
-		checkHooks(env, single)
 		router = route.NewSingle(env, single)
 	}
 	store := &recordStore{Reclaimer: recordstore.New(router)}
@@ -160,7 +160,7 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 	return l, nil
 }
 
-func checkHooks(env *node.Env, client *redis.Client) {
+func checkHooks(env *node.Env, client redis.UniversalClient) {
 	if err := redisconn.CheckHooks(client); err != nil {
 		env.Observe(context.Background(), lock.Degraded{Err: fmt.Errorf("redislock: %w", err)})
 	}

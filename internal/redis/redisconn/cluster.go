@@ -24,12 +24,31 @@ func FromNode(o redis.Options, timeout time.Duration, newClient func(*redis.Opti
 	o.DialTimeout = MaxDialSteps*timeout + lag.MaxExtension
 	model := newClient(&o)
 
-	options := *model.Options()
-	e := FromOptions(&options, timeout, newClient)
+	e := FromClient(model, timeout)
+	if hooks := HooksOf(model); hooks != nil {
+		e.newClient = withCommandHooks(hooks())
+		e.app = nil // WithHooks must not add the hooks again
+	}
 	e.Options.DialTimeout = min(e.Options.DialTimeout, dialTimeout)
 	e.clients.Store(model, nil) // stays open until Close, because its hooks can use it
 	return e
 }
+
+// withCommandHooks returns a constructor of clients that run the hooks for all commands, including the login.
+func withCommandHooks(hooks []redis.Hook) func(*redis.Options) *redis.Client {
+	return func(o *redis.Options) *redis.Client {
+		client := redis.NewClient(o)
+		for _, hook := range hooks {
+			client.AddHook(commandHook{hook})
+		}
+		return client
+	}
+}
+
+// A commandHook omits the DialHook, which the Endpoint's dialer already runs.
+type commandHook struct{ redis.Hook }
+
+func (commandHook) DialHook(next redis.DialHook) redis.DialHook { return next }
 
 // NewClusterClient derives a Cluster client that uses only masters, and works until lifetime ends.
 // onNode receives the options of each node, which can be passed to [FromNode]. The client rarely

@@ -37,7 +37,7 @@ type Endpoint struct {
 
 	timeout   time.Duration // limit of one step
 	newClient func(*redis.Options) *redis.Client
-	app       *redis.Client // source of the hooks; nil for a Cluster node
+	app       *redis.Client // source of the hooks; nil if newClient adds them
 	clients   sync.Map      // set of *redis.Client
 
 	credentials credentials
