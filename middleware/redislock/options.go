@@ -21,7 +21,10 @@ import (
 // An Option configures [New] or [NewQuorum]. If an option is repeated, the last one applies.
 type Option func(*config) error
 
+type groupSetting = redisconn.GroupSetting
+
 type config struct {
+	groupSetting
 	prefix  string
 	observe lock.Observer
 	handoff int
@@ -47,6 +50,7 @@ func (c config) newEnv() (*node.Env, context.CancelFunc) {
 		Observe:     func(ctx context.Context, e lock.Event) { base.Notify(ctx, c.observe, e) },
 		Timeouts:    timeouts,
 		SingleShard: c.singleShard,
+		Endpoints:   redisconn.GroupOf(c.groupSetting),
 		Grace:       c.grace,
 		Inboxes:     inbox.Hub{Prefix: c.prefix + "inbox:", Timeouts: timeouts},
 	}, cancel

@@ -188,6 +188,13 @@ func (b *batcher) closeIdle(n int) {
 	}
 }
 
+// closeSpare makes room on a full server. One idle worker stays for the next renewal.
+func (b *batcher) closeSpare() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.closeIdle(len(b.idle) - 1)
+}
+
 func (b *batcher) markOverdue(w *worker) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -39,6 +39,7 @@ import (
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/redis/expiry"
+	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock"
@@ -166,6 +167,7 @@ func (c config) openStores(clients []redis.UniversalClient, observer lock.Observ
 	}
 	opts := []redislock.Option{
 		redislock.WithPrefix(cmp.Or(c.storePrefix, "reqlock:")), redislock.WithObserver(observer), redislock.WithRestartGrace(0),
+		redisconn.WithGroup[redislock.Option](c.endpoints),
 	}
 	if c.timeout != defaultTimeout {
 		opts = append(opts, redislock.WithTimeout(c.timeout))
@@ -202,6 +204,8 @@ type config struct {
 
 	storePrefix  string // empty without WithStorePrefix
 	expiryEvents bool
+
+	endpoints *redisconn.Group // shared by the locks and the stores
 }
 
 func newConfig(opts []Option) (config, error) {
@@ -210,6 +214,8 @@ func newConfig(opts []Option) (config, error) {
 		backoff:  lockcore.Backoff{Min: 10 * time.Millisecond, Max: 200 * time.Millisecond},
 		timeout:  defaultTimeout,
 		observer: lock.LogTo(nil),
+
+		endpoints: new(redisconn.Group),
 	}
 	errs := []error{base.Apply("redsynclock: ", &c, opts)}
 	if c.expiryEvents && c.prefix == "" {

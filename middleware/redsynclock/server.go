@@ -31,7 +31,7 @@ type server struct {
 
 func newServer(client redis.UniversalClient, c config, w *warnings) *server {
 	w.checkClient(client)
-	srv := &server{name: "Redis", client: client, transport: newTransport(client, c.timeout, w), names: names{c.prefix}, timeout: c.timeout}
+	srv := &server{name: "Redis", client: client, transport: newTransport(client, c.timeout, c.endpoints, w), names: names{c.prefix}, timeout: c.timeout}
 	if addr := address(client); addr != "" {
 		srv.name += " at " + addr
 	}

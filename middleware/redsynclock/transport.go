@@ -43,8 +43,12 @@ type transport interface {
 	close()
 }
 
-func newTransport(client redis.UniversalClient, timeout time.Duration, w *warnings) transport {
-	open := func(app *redis.Client) *batcher { return newBatcher(app, timeout, w) }
+func newTransport(client redis.UniversalClient, timeout time.Duration, endpoints *redisconn.Group, w *warnings) transport {
+	open := func(app *redis.Client) *batcher {
+		b := newBatcher(app, timeout, w)
+		b.connector.endpoint.Join(endpoints, b.closeSpare)
+		return b
+	}
 	switch client := client.(type) {
 	case *redis.Client:
 		if redisconn.HooksOf(client) != nil {

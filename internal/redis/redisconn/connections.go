@@ -20,6 +20,7 @@ const minDropInterval = 100 * time.Millisecond
 type Connections struct {
 	sentinel bool     // each new connection leads to Sentinel's current master
 	open     sync.Map // set of *trackedConn
+	makeRoom func()   // called when the server refuses a connection because it is full
 	closed   atomic.Int64
 	lastDrop atomic.Pointer[time.Time]
 
@@ -52,9 +53,9 @@ func (cs *Connections) dropExcept(keep net.Addr) {
 	}
 }
 
-func (cs *Connections) add(conn net.Conn) net.Conn {
+func (cs *Connections) add(conn net.Conn, p *pool) net.Conn {
 	cs.followMaster(conn)
-	tracked := &trackedConn{Conn: lag.NewConn(conn), owner: cs, socket: hiddenSocket{}}
+	tracked := &trackedConn{Conn: lag.NewConn(conn), owner: cs, pool: p, socket: hiddenSocket{}}
 	tracked.received.Store(now())
 	if socket, ok := conn.(syscall.Conn); ok {
 		if raw, err := socket.SyscallConn(); err == nil {
@@ -75,10 +76,13 @@ type connHandle struct{ *trackedConn }
 type trackedConn struct {
 	*lag.Conn
 	owner  *Connections
+	pool   *pool
 	socket syscall.RawConn // polled by go-redis to detect a closed connection
 	once   sync.Once
 
-	handshakeErr atomic.Pointer[error] // the error for which checkHandshake has closed the connection
+	handshakeErr atomic.Pointer[error] // the error for which failHandshake has closed the connection
+	reading      atomic.Bool           // whether a Read is running
+	spare        atomic.Bool           // whether CloseSpare has closed the connection
 
 	// Times and durations in nanoseconds: see checkSilence.
 	sent           atomic.Int64 // first write without a reply, or 0
@@ -123,6 +127,10 @@ var epoch = time.Now().Add(-100 * 365 * 24 * time.Hour)
 func now() int64 { return int64(time.Since(epoch)) }
 
 func (c *trackedConn) Write(b []byte) (int, error) {
+	if err := c.handshakeErr.Load(); err != nil { // go-redis can read a refusal before its first write
+		return 0, *err
+	}
+
 	c.sent.CompareAndSwap(0, now())
 	n, err := c.Conn.Write(b)
 	c.checkSilence(err)
@@ -134,7 +142,17 @@ func (c *trackedConn) Read(b []byte) (int, error) {
 	if err := c.handshakeErr.Load(); err != nil { // go-redis ignores the error of its first read
 		return 0, *err
 	}
+
+	c.reading.Store(true)
+	defer c.reading.Store(false)
 	n, err := c.Conn.Read(b)
+	if c.firstRoundTrip.Load() == 0 && isRefusal(b[:n]) {
+		// go-redis would ignore this reply to HELLO, and then report only a closed connection.
+		c.failHandshake(errFull)
+		c.owner.makeRoom()
+		return 0, errFull
+	}
+
 	if n > 0 {
 		at := now()
 		c.received.Store(at)
@@ -151,10 +169,21 @@ func (c *trackedConn) Read(b []byte) (int, error) {
 // to every new connection of a stall, so it cannot wait for the collection of the [connHandle].
 func (c *trackedConn) checkHandshake(err error) {
 	if err != nil && c.sent.Load() != 0 && c.firstRoundTrip.Load() == 0 {
-		failure := err // only a failure allocates
-		c.handshakeErr.CompareAndSwap(nil, &failure)
-		c.abort()
+		c.failHandshake(err)
 	}
+}
+
+func (c *trackedConn) failHandshake(err error) {
+	c.handshakeErr.CompareAndSwap(nil, &err)
+	c.abort()
+}
+
+// SetWriteDeadline succeeds after a failed handshake, so that Write can return that failure.
+func (c *trackedConn) SetWriteDeadline(t time.Time) error {
+	if c.handshakeErr.Load() != nil {
+		return nil
+	}
+	return c.Conn.SetWriteDeadline(t)
 }
 
 // SetReadDeadline succeeds after a failed handshake, so that Read can return that failure.
@@ -192,6 +221,9 @@ func (cs *Connections) SuspectIdle(sent time.Time) {
 // SyscallConn is called by go-redis on Unix before it reuses a connection, so it must not
 // allocate. After an error, go-redis closes the connection and takes another.
 func (c *trackedConn) SyscallConn() (syscall.RawConn, error) {
+	if c.spare.Load() {
+		return nil, net.ErrClosed
+	}
 	if c.received.Load() < c.owner.silentSince.Load() {
 		return nil, errSuspect
 	}

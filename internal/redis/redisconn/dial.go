@@ -47,7 +47,7 @@ func await[T any](ctx context.Context, name string, callback func() (T, error), 
 //
 // boundDialer also cancels dials when lifetime ends. go-redis does not do that when a client is
 // closed, and a late dial would reconnect a closed failover client to Sentinel.
-func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections) {
+func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections, p *pool) {
 	appDialer := o.Dialer
 	// The limit is far above the pool size, so that abandoned dials do not block new ones.
 	running := make(chan struct{}, 16*o.PoolSize)
@@ -84,9 +84,9 @@ func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections)
 			err = fmt.Errorf("%w: a failover client must stay open until the Locker is closed", err)
 		}
 		if err != nil {
-			return failedConn{err}, nil
+			return failedConn{conns.checkDialError(err)}, nil
 		}
-		return conns.add(conn), nil
+		return conns.add(conn, p), nil
 	}
 }
 

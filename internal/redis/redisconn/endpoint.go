@@ -38,7 +38,7 @@ type Endpoint struct {
 	timeout   time.Duration // limit of one step
 	newClient func(*redis.Options) *redis.Client
 	app       *redis.Client // source of the hooks; nil if newClient adds them
-	clients   sync.Map      // set of *redis.Client
+	clients   sync.Map      // the *pool of each *redis.Client; nil for the model of FromNode
 
 	credentials credentials
 	lifetime    context.Context // cancelled by Close
@@ -60,10 +60,12 @@ func FromClient(app *redis.Client, timeout time.Duration) *Endpoint {
 // FromOptions returns an Endpoint whose clients are created by newClient.
 func FromOptions(o *redis.Options, timeout time.Duration, newClient func(*redis.Options) *redis.Client) *Endpoint {
 	lifetime, cancel := context.WithCancel(context.Background())
-	return &Endpoint{
+	e := &Endpoint{
 		Connections: Connections{sentinel: UsesSentinel(o)}, Options: o, timeout: timeout, newClient: newClient,
 		credentials: credentials{lifetime: lifetime, timeout: timeout}, lifetime: lifetime, cancel: cancel,
 	}
+	e.makeRoom = e.CloseSpare
+	return e
 }
 
 // NewClient returns a client with at most poolSize connections. Each adjust function
@@ -84,13 +86,14 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 	// Each of these features would add a round trip to every new connection.
 	o.DisableIdentity = true
 	o.MaintNotificationsConfig = noMaintenance()
-	boundDialer(e.lifetime, &o, &e.Connections)
+	p := &pool{Retention{Count: 1}}
+	boundDialer(e.lifetime, &o, &e.Connections, p)
 	e.credentials.bound(&o)
 	for _, f := range adjust {
 		f(&o)
 	}
 	client := e.newClient(withRoomForLag(&o))
-	e.clients.Store(client, nil)
+	e.clients.Store(client, p)
 	return client
 }
 

@@ -79,13 +79,14 @@ type Server interface {
 type Inbox struct {
 	Channel string
 
-	address string
-	hub     *Hub
-	server  Server
-	client  *redis.Client
-	ctx     context.Context // cancelled by Close
-	cancel  context.CancelFunc
-	running async.Group
+	address    string
+	hub        *Hub
+	server     Server
+	client     *redis.Client   // for commands
+	subscriber *redis.Client   // for the subscription
+	ctx        context.Context // cancelled by Close
+	cancel     context.CancelFunc
+	running    async.Group
 
 	pingNow  chan struct{} // ends the pause between pings
 	received atomic.Int64  // number of messages, including replies to pings
@@ -97,12 +98,12 @@ type Inbox struct {
 }
 
 // New returns an unopened inbox with a random address.
-func New(hub *Hub, server Server, client *redis.Client) *Inbox {
+func New(hub *Hub, server Server, client, subscriber *redis.Client) *Inbox {
 	address := rand.Text()
 	hub.addresses.Store(address, nil)
 	ctx, cancel := context.WithCancel(context.Background())
 	return &Inbox{
-		Channel: hub.Prefix + address, address: address, hub: hub, server: server, client: client,
+		Channel: hub.Prefix + address, address: address, hub: hub, server: server, client: client, subscriber: subscriber,
 		ctx: ctx, cancel: cancel, recipients: make(map[string]*Recipient), changed: make(chan struct{}),
 		pingNow: make(chan struct{}, 1),
 	}
@@ -295,7 +296,7 @@ func (in *Inbox) receive() (subscribed bool, err error) {
 	}
 	ctx, cancel := lag.WithTimeout(in.ctx, in.hub.Timeouts.Call)
 	defer cancel()
-	sub := in.client.Subscribe(ctx)
+	sub := in.subscriber.Subscribe(ctx)
 	closeSub := func() { _ = sub.Close() }
 	defer closeSub()
 	if err := sub.Subscribe(ctx, in.Channel); err != nil {

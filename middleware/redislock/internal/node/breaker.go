@@ -193,13 +193,15 @@ type prober struct {
 
 func newProber(srv *Server) *prober {
 	p := &prober{server: srv}
-	p.client = srv.Endpoint.WithHooks(srv.Endpoint.NewClient(1, srv.checkOnConnect, func(o *redis.Options) {
+	client := srv.Endpoint.NewClient(1, srv.checkOnConnect, func(o *redis.Options) {
 		o.ConnMaxIdleTime = time.Nanosecond
 		o.OnConnect = redisconn.Chain(func(context.Context, *redis.Conn) error {
 			p.connected.Store(true)
 			return nil
 		}, o.OnConnect)
-	}))
+	})
+	srv.Endpoint.Retain(client, redisconn.Retention{Count: 0})
+	p.client = srv.Endpoint.WithHooks(client)
 	return p
 }
 
@@ -230,6 +232,9 @@ func (p *prober) send() error {
 	p.connected.Store(false)
 	c := &Call{Build: func(*Call) wire.Command { return probeScript.Command() }}
 	p.server.execWithin(p.client, p.server.env.Timeouts.Call, []*Call{c})
+	if redisconn.IsServerFull(c.Err) { // a full server still serves its open connections
+		p.server.execWithin(p.server.holder, p.server.env.Timeouts.Call, []*Call{c})
+	}
 	if c.Outcome.Replied() {
 		p.server.Breaker.RecordReply()
 		p.server.Inbox.CheckConnection() // the failure behind this probe may have hit the subscription too

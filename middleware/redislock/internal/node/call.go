@@ -239,6 +239,9 @@ const (
 	// After the immediate attempts, a pause keeps a constant failure from spinning.
 	immediateAttempts = 5
 	retryPause        = 2 * time.Millisecond
+
+	// fullServerPause is the longest pause after the server has refused a connection.
+	fullServerPause = 25 * time.Millisecond
 )
 
 // retryWindow returns the time within which a failure counts as quick and is retried.
@@ -250,6 +253,9 @@ func (srv *Server) retryWindow() time.Duration { return srv.env.Timeouts.Step / 
 // TLS, a whole pool can be closed and each connection reveals that only when it is
 // used, so such failures are retried for the whole retryWindow. A definite failure
 // ends the retries when it has been repeated twice.
+//
+// If the server is full, the calls are also retried for the whole retryWindow. In that time, a
+// connection of their own pool can become free, or another pool can close a spare one.
 //
 // After a timeout, the calls get one more attempt if the server responds on another
 // connection, because then only their own connection was silent. That includes a timeout
@@ -263,16 +269,18 @@ func (b *batcher) send(calls []*Call) {
 	var elapsed time.Duration // without the lag
 	calls, outcome, unreachable := b.attempt(&elapsed, calls)
 	for attempts, repeats := 1, 0; len(calls) > 0 && repeats < 2; attempts++ {
-		if attempts >= immediateAttempts {
-			time.Sleep(retryPause)
-			elapsed += retryPause
-		}
+		failure := calls[0].Err
+		full := redisconn.IsServerFull(failure)
+		elapsed += pauseBeforeRetry(attempts, full)
 		if elapsed > b.server.retryWindow() || attempts == maxAttempts {
 			break
 		}
 		previous := outcome
 		calls, outcome, unreachable = b.attempt(&elapsed, calls)
-		if outcome == previous && outcome != wire.Unknown && outcome != wire.Stale {
+		if full && len(calls) == 0 { // no outage will report the cause
+			b.server.WarnOnce("maxclients", fmt.Errorf("requests wait for a connection: %w", failure))
+		}
+		if !full && outcome == previous && outcome != wire.Unknown && outcome != wire.Stale {
 			repeats++
 		}
 	}
@@ -288,6 +296,18 @@ func (b *batcher) send(calls []*Call) {
 	for _, c := range calls {
 		base.TrySend(c.done, nil)
 	}
+}
+
+// pauseBeforeRetry sleeps if the next attempt needs a pause, and returns that pause.
+func pauseBeforeRetry(attempts int, serverFull bool) (pause time.Duration) {
+	switch {
+	case serverFull:
+		pause = base.Jitter(fullServerPause)
+	case attempts >= immediateAttempts:
+		pause = retryPause
+	}
+	time.Sleep(pause)
+	return pause
 }
 
 // attempt sends the calls once and completes those that need no retry. It returns the

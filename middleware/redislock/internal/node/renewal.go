@@ -42,6 +42,7 @@ func newPatientPool(env *Env, e *redisconn.Endpoint) *patientPool {
 	client := e.NewClient(PatientConns, func(o *redis.Options) {
 		o.DialTimeout, o.ReadTimeout, o.WriteTimeout = patientDialSteps*env.Timeouts.Step, -1, -1
 	})
+	e.Retain(client, redisconn.Retention{Count: RenewalConns})
 	slots := make(chan struct{}, PatientConns)
 	closeClient := func() {
 		// go-redis logs a reply that arrives while its client is being closed.

@@ -27,6 +27,9 @@ const (
 	maxStreamReaders = 256
 	inspectionConns  = 4
 
+	// streamRetention is how long a stream keeps its connection between two commands while the server is full.
+	streamRetention = 3 * time.Second
+
 	// Records can be large and the quota scripts are slow. Smaller batches keep the
 	// server's work for all concurrent round trips well below the timeout.
 	maxRecordBatch, maxQuotaBatch = 8, 32
@@ -78,12 +81,15 @@ type Server struct {
 // Background work begins with Start.
 func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *Server {
 	srv := &Server{Health: NewHealth(env, name), Endpoint: e, cluster: cluster}
+	e.Join(env.Endpoints, e.CloseSpare)
 	limit := max(1, e.Options.PoolSize/2)
 	acquireClient := e.NewClient(limit+2, srv.checkOnConnect) // plus interrupts and INFO
 	srv.holderClient = e.NewClient(limit + RenewalConns + 1)  // plus clean-up
 	srv.holder = e.WithHooks(srv.holderClient)
-	srv.StreamReader, srv.StreamWriter = e.NewClient(maxStreamReaders), e.NewClient(limit)
-	srv.Inspection = e.NewClient(inspectionConns)
+	runningStreams := redisconn.Retention{Count: 1, UsedWithin: streamRetention}
+	srv.StreamReader = e.Retain(e.NewClient(maxStreamReaders), runningStreams)
+	srv.StreamWriter = e.Retain(e.NewClient(limit), runningStreams)
+	srv.Inspection = e.Retain(e.NewClient(inspectionConns), redisconn.Retention{Count: 0})
 
 	addBatcher := func(client redisconn.Sender, limit, size int, ops ...Op) {
 		b := &batcher{server: srv, client: client, limit: limit, size: size}
@@ -116,8 +122,9 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	srv.restarts.checkedAt.Store(neverChecked)
 	srv.cleaner = cleaner{server: srv, wake: make(chan struct{}, 1), latest: make(map[string]chan struct{})}
 	srv.Breaker = NewBreaker(srv.Health, newProber(srv).probe)
-	srv.Breaker.beforeClose = srv.cleaner.flush // abandoned tokens block their keys until the cleaner has run
-	srv.Inbox = inbox.New(&env.Inboxes, srv, acquireClient)
+	srv.Breaker.beforeClose = srv.cleaner.flush      // abandoned tokens block their keys until the cleaner has run
+	subscriber := e.NewClient(1, srv.checkOnConnect) // a client's only connection is never closed as spare
+	srv.Inbox = inbox.New(&env.Inboxes, srv, acquireClient, subscriber)
 	return srv
 }
 
@@ -189,6 +196,9 @@ type Env struct {
 	Grace    *time.Duration // grace period after a restart; nil means the longest TTL
 	Timeouts wire.Timeouts
 	Inboxes  inbox.Hub
+
+	// Endpoints close their spare connections for each other when a server is full.
+	Endpoints *redisconn.Group
 
 	// SingleShard allows one script to use the keys of several locks.
 	SingleShard bool
