@@ -34,8 +34,8 @@ func docsReplay(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) 
 	if err != nil {
 		return nil, err
 	}
-	guard := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user))
-	return guard, nil
+	guarded := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user))
+	return guarded, nil
 }
 
 var _ = docsResume

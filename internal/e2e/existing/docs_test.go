@@ -116,8 +116,8 @@ func loadInsideTheGuard(store sessions.Store, edit func(http.ResponseWriter, *ht
 func guardSessions(locks lock.Locker, manager *scs.SessionManager, routes http.Handler) http.Handler {
 	key := keyfuncs.Join(keyfuncs.Const("session"), keyfuncs.Cookie("session"))
 	noSession := func(r *http.Request) bool { return len(r.CookiesNamed("session")) == 0 }
-	guard := httplock.New(locks, key, middleware.WithSkip(noSession))
-	return guard(manager.LoadAndSave(routes))
+	guarded := httplock.New(locks, key, middleware.WithSkip(noSession))
+	return guarded(manager.LoadAndSave(routes))
 }
 
 func addGorillaRoute(router *mux.Router, locks lock.Locker, pay http.Handler) {

@@ -17,30 +17,30 @@ import (
 
 // This file holds the set-ups that docs/reference/routers.md shows.
 
-func serveMuxRouter(g *middleware.Guard, pay http.HandlerFunc) http.Handler {
+func serveMuxRouter(guard *middleware.Guard, pay http.HandlerFunc) http.Handler {
 	mux := http.NewServeMux()
-	mux.Handle("POST /orders/{id}", httplock.Wrap(g)(pay))
+	mux.Handle("POST /orders/{id}", httplock.Wrap(guard)(pay))
 	return mux
 }
 
-func ginRouter(g *middleware.Guard, pay gin.HandlerFunc) http.Handler {
+func ginRouter(guard *middleware.Guard, pay gin.HandlerFunc) http.Handler {
 	router := gin.New()
 	router.Use(gin.Logger(), gin.Recovery(), ginlock.QuietAborts(), gzip.Gzip(gzip.DefaultCompression))
-	router.POST("/orders/:id", ginlock.Wrap(g), pay)
+	router.POST("/orders/:id", ginlock.Wrap(guard), pay)
 	return router
 }
 
-func chiRouter(g *middleware.Guard, pay http.HandlerFunc) http.Handler {
+func chiRouter(guard *middleware.Guard, pay http.HandlerFunc) http.Handler {
 	// import chimw "github.com/go-chi/chi/v5/middleware"
 	router := chi.NewRouter()
 	router.Use(chimw.RequestID, chimw.Logger, chimw.Recoverer, chimw.Compress(5))
-	router.With(httplock.Wrap(g)).Post("/orders/{id}", pay)
+	router.With(httplock.Wrap(guard)).Post("/orders/{id}", pay)
 	return router
 }
 
-func echoGuard(g *middleware.Guard) echo.MiddlewareFunc {
+func echoGuard(guard *middleware.Guard) echo.MiddlewareFunc {
 	return func(next echo.HandlerFunc) echo.HandlerFunc {
-		guarded := echo.WrapMiddleware(httplock.Wrap(g))(func(c echo.Context) error {
+		handler := echo.WrapMiddleware(httplock.Wrap(guard))(func(c echo.Context) error {
 			err := next(c)
 			if err != nil && c.Request().Context().Err() == nil {
 				c.Error(err) // Write the error inside the guard.
@@ -53,14 +53,14 @@ func echoGuard(g *middleware.Guard) echo.MiddlewareFunc {
 			for _, name := range c.ParamNames() {
 				c.Request().SetPathValue(name, c.Param(name))
 			}
-			return guarded(c)
+			return handler(c)
 		}
 	}
 }
 
-func echo5Guard(g *middleware.Guard) echo5.MiddlewareFunc {
+func echo5Guard(guard *middleware.Guard) echo5.MiddlewareFunc {
 	return func(next echo5.HandlerFunc) echo5.HandlerFunc {
-		guarded := echo5.WrapMiddleware(httplock.Wrap(g))(func(c *echo5.Context) error {
+		handler := echo5.WrapMiddleware(httplock.Wrap(guard))(func(c *echo5.Context) error {
 			err := next(c)
 			if err != nil && c.Request().Context().Err() == nil {
 				c.Echo().HTTPErrorHandler(c, err) // Write the error inside the guard.
@@ -69,7 +69,7 @@ func echo5Guard(g *middleware.Guard) echo5.MiddlewareFunc {
 		})
 		return func(c *echo5.Context) error {
 			defer c.SetResponse(c.Response()) // Outer middleware must see the guard's denials.
-			return guarded(c)
+			return handler(c)
 		}
 	}
 }
