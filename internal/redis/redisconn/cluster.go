@@ -19,8 +19,11 @@ const MaxDialSteps = 10
 // newClient can change or discard any option, such as TLSConfig. FromNode therefore calls it
 // first, and derives the Endpoint's clients from the resulting model.
 func FromNode(o redis.Options, timeout time.Duration, newClient func(*redis.Options) *redis.Client) *Endpoint {
-	// The model's dialer keeps this limit, and must not end any client's dial early.
+	// newClient can only lower these limits, because new options would have go-redis's larger defaults.
 	dialTimeout := o.DialTimeout
+	poolSize := o.PoolSize
+
+	// The model's dialer keeps this limit, and must not end any client's dial early.
 	o.DialTimeout = MaxDialSteps*timeout + lag.MaxExtension
 	model := newClient(&o)
 
@@ -30,6 +33,7 @@ func FromNode(o redis.Options, timeout time.Duration, newClient func(*redis.Opti
 		e.app = nil // WithHooks must not add the hooks again
 	}
 	e.Options.DialTimeout = min(e.Options.DialTimeout, dialTimeout)
+	e.Options.PoolSize = min(e.Options.PoolSize, poolSize)
 	e.clients.Store(model, nil) // stays open until Close, because its hooks can use it
 	return e
 }
@@ -54,9 +58,14 @@ func (commandHook) DialHook(next redis.DialHook) redis.DialHook { return next }
 // onNode receives the options of each node, which can be passed to [FromNode]. The client rarely
 // reloads the slot map on a timer, so the caller must refresh the map.
 func NewClusterClient(lifetime context.Context, app *redis.ClusterOptions, timeout time.Duration, onNode func(redis.Options)) *redis.ClusterClient {
+	// The nodes share the results of the Cluster's credentials provider. Otherwise a slow
+	// provider would delay the slot map by one timeout for each node.
+	logins := &credentials{lifetime: lifetime, timeout: timeout}
+
 	o := *app
 	o.NewClient = func(node *redis.Options) *redis.Client {
 		onNode(*node)
+		logins.bound(node)
 		return FromNode(*node, timeout, app.NewClient).soleClient(lifetime)
 	}
 

@@ -1,0 +1,57 @@
+package redisconn_test
+
+import (
+	"context"
+	"net"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/redis/redisconn"
+)
+
+func TestNewOptionsDoNotRaiseTheClustersPoolSize(t *testing.T) {
+	node := redis.Options{Addr: "127.0.0.1:1", PoolSize: 4}
+	endpoint := redisconn.FromNode(node, redisconn.DefaultTimeout, func(o *redis.Options) *redis.Client {
+		return redis.NewClient(&redis.Options{Addr: o.Addr})
+	})
+	defer endpoint.Close()
+
+	require.Equal(t, 4, endpoint.Options.PoolSize)
+}
+
+func TestSlotMapDoesNotWaitForASlowProviderOnEachNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var loginSent atomic.Bool
+		app := &redis.ClusterOptions{
+			Addrs:     []string{"a:1", "b:1", "c:1", "d:1", "e:1", "f:1"},
+			NewClient: redis.NewClient,
+			CredentialsProviderContext: func(ctx context.Context) (string, string, error) {
+				base.Sleep(ctx, 700*time.Millisecond)
+				return "app", "secret", ctx.Err()
+			},
+			Dialer: func(context.Context, string, string) (net.Conn, error) {
+				conn, server := net.Pipe()
+				context.AfterFunc(t.Context(), func() { _ = conn.Close() }) // a later garbage collection would close it outside the bubble
+				go func() {
+					if _, err := server.Read(make([]byte, 1)); err == nil {
+						loginSent.Store(true)
+					}
+				}()
+				return conn, nil
+			},
+		}
+		client := redisconn.NewClusterClient(t.Context(), app, redisconn.DefaultTimeout, func(redis.Options) {})
+		defer client.Close()
+
+		ctx, cancel := context.WithTimeout(t.Context(), 3*redisconn.DefaultTimeout)
+		defer cancel()
+		_, _ = client.MasterForKey(ctx, "key") // the servers never reply
+		require.True(t, loginSent.Load())
+	})
+}
