@@ -44,12 +44,19 @@ func isRefusal(reply []byte) bool {
 // the connection before the TLS handshake, without a message. A proxy without a server can do the same.
 func (cs *Connections) checkDialError(err error) error {
 	closedByServer := errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
-	if !closedByServer {
+	if !closedByServer || cs.sentinelsFailed(err) {
 		return err
 	}
 
 	cs.makeRoom()
 	return fullError{err.Error() + ": the server closed a new connection, which over TLS can mean max number of clients reached"}
+}
+
+// sentinelsFailed reports whether a dial has failed before it reached the master. go-redis then joins
+// the errors of all sentinels. The open connections must stay, because no dial can replace them.
+func (cs *Connections) sentinelsFailed(err error) bool {
+	var joined interface{ Unwrap() []error }
+	return cs.sentinel && errors.As(err, &joined)
 }
 
 // A Retention selects the idle connections that a client keeps when the server is full.
