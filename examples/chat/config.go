@@ -4,26 +4,38 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"log"
 	"math"
+	"net/url"
 	"os"
+	"regexp"
 	"strconv"
+	"strings"
+
+	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
 type config struct {
 	addr      string
-	redisAddr string
+	redisAddr string // host:port, or a URL that can contain a password
 	modelKey  string
 	modelURL  string
 	modelName string
 	price     quota.Price
+	pageHint  string // optional text above the messages
 }
 
 // setUpDemo fills in missing settings. It is nil after you delete demo.go.
 var setUpDemo func(*config) error
 
 func loadConfig() (config, error) {
+	err := trimVariables("ADDR", "REDIS_ADDR", "OPENAI_API_KEY", "OPENAI_BASE_URL", "OPENAI_MODEL", "OPENAI_INPUT_PRICE", "OPENAI_OUTPUT_PRICE")
+	if err != nil {
+		return config{}, err
+	}
+
 	cfg := config{
 		addr:      cmp.Or(os.Getenv("ADDR"), "localhost:8080"),
 		redisAddr: os.Getenv("REDIS_ADDR"),
@@ -39,16 +51,61 @@ func loadConfig() (config, error) {
 	if cfg.modelKey == "" && cfg.modelURL == "" {
 		return config{}, errors.New("set OPENAI_API_KEY to your key for OpenAI, or OPENAI_BASE_URL to another server")
 	}
-	cfg.modelURL = cmp.Or(cfg.modelURL, "https://api.openai.com/v1/")
+
 	cfg.redisAddr = cmp.Or(cfg.redisAddr, "localhost:6379")
-	if cfg.modelName == defaultModel && os.Getenv("OPENAI_INPUT_PRICE") == "" && os.Getenv("OPENAI_OUTPUT_PRICE") == "" {
-		cfg.price = defaultPrice
-		return cfg, nil
+	cfg.modelURL = cmp.Or(cfg.modelURL, "https://api.openai.com/v1/")
+	if u, err := url.Parse(cfg.modelURL); err != nil || u.Host == "" {
+		return config{}, errors.New("set OPENAI_BASE_URL to a whole URL, such as http://localhost:8000/v1")
 	}
+
+	cfg.price, err = readPrices(cfg.modelName)
+	return cfg, err
+}
+
+// trimVariables removes the white space around each value, and rejects quotes.
+// It changes the environment, because OpenAI's SDK also reads it.
+func trimVariables(names ...string) error {
+	for _, name := range names {
+		value, isSet := os.LookupEnv(name)
+		if !isSet {
+			continue
+		}
+
+		value = strings.TrimSpace(value)
+		if strings.Trim(value, `"'`) != value {
+			return fmt.Errorf("remove the quotes from %s", name)
+		}
+		if err := os.Setenv(name, value); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// plainAddr matches host:port, and the path of a Unix socket.
+var plainAddr = regexp.MustCompile(`^[^@/,]*:\w+$|^/[^/]`)
+
+// redisOptions parses REDIS_ADDR. It hides the parser's error, which can contain the password.
+func redisOptions(addr string) (*redis.Options, error) {
+	if plainAddr.MatchString(addr) {
+		return &redis.Options{Addr: addr}, nil
+	}
+
+	options, err := redis.ParseURL(addr)
+	if err != nil || strings.Contains(addr, "#") { // The part of a password before a # can be read as the host.
+		return nil, errors.New("set REDIS_ADDR to host:port, or to a URL such as rediss://user:password@host:6379 with a percent-encoded password")
+	}
+	return options, nil
+}
+
+func readPrices(modelName string) (quota.Price, error) {
+	if modelName == defaultModel && os.Getenv("OPENAI_INPUT_PRICE") == "" && os.Getenv("OPENAI_OUTPUT_PRICE") == "" {
+		return defaultPrice, nil
+	}
+
 	input, inputErr := readPrice("OPENAI_INPUT_PRICE")
 	output, outputErr := readPrice("OPENAI_OUTPUT_PRICE")
-	cfg.price = quota.Price{Input: input, Output: output}
-	return cfg, errors.Join(inputErr, outputErr)
+	return quota.Price{Input: input, Output: output}, errors.Join(inputErr, outputErr)
 }
 
 func readPrice(variable string) (quota.Micros, error) {
@@ -56,5 +113,14 @@ func readPrice(variable string) (quota.Micros, error) {
 	if err != nil || math.IsNaN(price) || price < 0 || price > 1e6 {
 		return 0, fmt.Errorf("set %s to the model's price for a million tokens, such as 0.25, or 0 for a local server", variable)
 	}
-	return quota.Micros(math.Round(price * 1e6)), nil
+
+	micros := quota.Micros(math.Round(price * 1e6))
+	if price > 0 && price < 0.001 {
+		problem := fmt.Errorf("%s looks like the price of one token: set it to the price of a million tokens", variable)
+		if micros == 0 {
+			return 0, problem // The model would be free.
+		}
+		log.Print("warning: ", problem)
+	}
+	return micros, nil
 }

@@ -8,6 +8,7 @@ import (
 	"log"
 	"net/http"
 	"net/http/httptest"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -16,14 +17,22 @@ import (
 )
 
 const (
-	wordInterval = 500 * time.Millisecond
+	wordInterval = 400 * time.Millisecond
 	contextWords = 300 // limit for the prompt and the answer together
+
+	minWords = 12 // length below which an answer gets the filler
+	filler   = "\n\nThis simulated answer is slow, so that you can reload or stop it."
 )
+
+// wordPattern matches a word with its white space. In scripts without spaces, two characters count as a word.
+var wordPattern = regexp.MustCompile(`\s*([\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]{1,2}|[^\s\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]+)\s*`)
 
 func init() { setUpDemo = startDemoServers }
 
 // startDemoServers starts a server on loopback for each missing setting. The servers end with the process.
 func startDemoServers(cfg *config) error {
+	cfg.pageHint = "Send a message. During the answer, reload the page, open it in a second tab, or click Stop."
+
 	if cfg.redisAddr == "" {
 		store := miniredis.NewMiniRedis()
 		store.ClockTTL(true) // By default miniredis never expires keys.
@@ -63,14 +72,14 @@ func simulateModel(w http.ResponseWriter, r *http.Request) {
 		rejectPrompt(w, "invalid_prompt", "The prompt contains a forbidden word.")
 		return
 	}
-	words, finishReason := strings.Fields(body.Messages[len(body.Messages)-1].Content), "stop"
+	words, finishReason := answerWords(body.Messages[len(body.Messages)-1].Content), "stop"
 	if len(words) > space {
 		words, finishReason = words[:space], "length"
 	}
 	w.Header().Set("Content-Type", "text/event-stream")
 	for _, word := range words {
 		time.Sleep(wordInterval)
-		text, _ := json.Marshal(word + " ")
+		text, _ := json.Marshal(word)
 		fmt.Fprintf(w, `data: {"choices":[{"delta":{"content":%s}}]}`+"\n\n", text)
 		if err := http.NewResponseController(w).Flush(); err != nil {
 			return
@@ -79,6 +88,15 @@ func simulateModel(w http.ResponseWriter, r *http.Request) {
 	usage := fmt.Sprintf(`{"prompt_tokens":%d,"completion_tokens":%d}`, len(promptWords), len(words))
 	fmt.Fprintf(w, `data: {"choices":[{"finish_reason":%q}],"usage":%s}`+"\n\n", finishReason, usage)
 	fmt.Fprint(w, "data: [DONE]\n\n")
+}
+
+// answerWords returns enough words to stream for several seconds.
+func answerWords(question string) []string {
+	words := wordPattern.FindAllString(question, -1)
+	if len(words) < minWords {
+		words = append(words, wordPattern.FindAllString(filler, -1)...)
+	}
+	return words
 }
 
 func rejectPrompt(w http.ResponseWriter, code, text string) {

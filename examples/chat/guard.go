@@ -2,6 +2,7 @@ package main
 
 import (
 	"embed"
+	"html/template"
 	"net/http"
 	"time"
 
@@ -19,10 +20,10 @@ const maxAnswer = 5 * time.Minute
 
 var user = ginlock.Value("user")
 
-//go:embed index.html page.js
+//go:embed index.html page.js chat.css
 var page embed.FS
 
-func newRouter(locks lock.Locker, s *service, limits ...middleware.Option) (http.Handler, error) {
+func newRouter(locks lock.Locker, s *service, pageHint string, limits ...middleware.Option) (http.Handler, error) {
 	// The prefix keeps chat 7 apart from other kinds of key, such as order 7.
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
 	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat},
@@ -30,10 +31,14 @@ func newRouter(locks lock.Locker, s *service, limits ...middleware.Option) (http
 	if err != nil {
 		return nil, err
 	}
+
 	router := gin.New()
 	router.Use(gin.Recovery(), ginlock.QuietAborts()) // A stopped answer is not a crash.
+	router.SetHTMLTemplate(template.Must(template.ParseFS(page, "index.html")))
+
 	files := gin.WrapH(http.FileServerFS(page))
-	router.GET("/", files)
+	router.GET("/", func(c *gin.Context) { c.HTML(http.StatusOK, "index.html", gin.H{"Hint": pageHint}) })
+	router.GET("/chat.css", files)
 	router.GET("/page.js", files)
 	router.GET("/reqlock.js", gin.WrapF(browser.ServeScript))
 

@@ -12,12 +12,12 @@ import (
 )
 
 type message struct {
-	ID   string `json:"id" binding:"required,max=100"`
-	Text string `json:"text" binding:"required,max=10000"`
+	ID   string `json:"id"`
+	Text string `json:"text"`
 	Role string `json:"role"`
-	Note string `json:"note,omitempty"` // reason why an answer is incomplete
+	Note string `json:"note,omitempty"` // reason why an answer is incomplete, or why prompts omit a question
 
-	Replace bool `json:"replace,omitempty"` // whether a request edits or regenerates
+	Accepted bool `json:"accepted,omitempty"` // whether the model has answered this question together with a later one
 }
 
 // redisHistory keeps the last 100 messages of each chat. Replace it with your database.

@@ -31,7 +31,11 @@ func run() error {
 	if err != nil {
 		return err
 	}
-	rdb := redis.NewClient(&redis.Options{Addr: cfg.redisAddr})
+	options, err := redisOptions(cfg.redisAddr)
+	if err != nil {
+		return err
+	}
+	rdb := redis.NewClient(options)
 	defer rdb.Close()
 	locks, err := redislock.New(rdb)
 	if err != nil {
@@ -42,7 +46,7 @@ func run() error {
 	if err != nil {
 		return err
 	}
-	router, err := newRouter(locks, &service{history: redisHistory{rdb}, model: newModel(cfg), modelName: cfg.modelName}, limits...)
+	router, err := newRouter(locks, &service{history: redisHistory{rdb}, model: newModel(cfg)}, cfg.pageHint, limits...)
 	if err != nil {
 		return err
 	}

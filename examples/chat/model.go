@@ -1,78 +1,129 @@
 package main
 
 import (
-	"fmt"
+	"cmp"
+	"context"
 	"io"
+	"log"
 	"net/http"
 	"regexp"
+	"slices"
+	"sync/atomic"
+	"time"
 
 	"github.com/openai/openai-go/v3"
 	"github.com/openai/openai-go/v3/option"
+	"github.com/openai/openai-go/v3/packages/ssestream"
 
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
-const defaultModel = "gpt-6-luna"
+const (
+	defaultModel    = "gpt-6-luna"
+	maxAnswerTokens = 2000
+
+	// Some providers respond with 200, and send an error as their first event. Our response waits
+	// this long for that event, so that it can still have an error status.
+	firstEventWait = 500 * time.Millisecond
+)
 
 // defaultPrice is OpenAI's price for a million tokens of defaultModel, in millionths of a dollar.
 var defaultPrice = quota.Price{Input: 100_000, CacheRead: 10_000, CacheWrite: 125_000, Output: 500_000}
 
-// tooLong matches the errors for a prompt that is too long. Providers have no common code for them.
-var tooLong = regexp.MustCompile(`(?i)context.(length|size|window)|prompt is too long|request (entity )?too large`)
+// openAIModel matches names such as gpt-5, openai/o3 and ft:gpt-4.1, but not gpt-oss, which other servers run.
+var openAIModel = regexp.MustCompile(`^(openai/|ft:)?(gpt-|o)\d`)
 
-// newModel returns a client that charges each call to the budget of the request's user.
-func newModel(cfg config) openai.Client {
-	return openai.NewClient(
+type chunkStream = ssestream.Stream[openai.ChatCompletionChunk]
+
+type model struct {
+	client openai.Client
+	name   string
+
+	// OpenAI's own models need max_completion_tokens, which other servers can ignore or refuse.
+	refusesMaxTokens atomic.Bool
+}
+
+// newModel returns a model that charges each call to the budget of the request's user.
+func newModel(cfg config) *model {
+	client := openai.NewClient(
 		option.WithAPIKey(cfg.modelKey),
 		option.WithBaseURL(cfg.modelURL),
 		option.WithHTTPClient(&http.Client{Transport: quota.Transport(nil)}),
 	)
+
+	m := &model{client: client, name: cfg.modelName}
+	m.refusesMaxTokens.Store(openAIModel.MatchString(m.name))
+	return m
 }
 
-// prompt contains the answered questions and the last one. A question that the model has rejected would fail every later call.
-func prompt(model string, messages []message) openai.ChatCompletionNewParams {
-	params := openai.ChatCompletionNewParams{Model: model, MaxCompletionTokens: openai.Int(2000)}
-	if model == defaultModel {
+// ask returns the answer to the last message, as a stream that is at its first chunk.
+// It calls onSlow if the provider has accepted a call, and that chunk is late.
+//
+// The cause of a rejection can be an earlier question that is still open. ask then calls the model
+// without the open questions. If that call succeeds, ask marks them as rejected in messages.
+func (m *model) ask(ctx context.Context, messages []message, onSlow func()) (*chunkStream, *modelFailure) {
+	stream, failure := m.call(ctx, messages, onSlow)
+	if failure == nil || !failure.mayDependOnPrompt() || len(openQuestions(messages)) == 0 {
+		return stream, failure
+	}
+
+	log.Printf("calling the model again without the open questions (%v)", failure.cause)
+	withoutOpen := slices.Clone(messages)
+	rejectOpenQuestions(withoutOpen)
+
+	stream, failure = m.call(ctx, withoutOpen, onSlow)
+	if failure == nil {
+		rejectOpenQuestions(messages)
+	}
+	return stream, failure
+}
+
+// call sends one prompt, and waits for the first chunk.
+func (m *model) call(ctx context.Context, messages []message, onSlow func()) (*chunkStream, *modelFailure) {
+	var resp *http.Response
+	params := m.params(messages)
+	stream := m.client.Chat.Completions.NewStreaming(ctx, params, option.WithResponseInto(&resp))
+	if awaitFirstChunk(stream, onSlow) {
+		return stream, nil
+	}
+	defer stream.Close()
+
+	failure := explainError(cmp.Or(stream.Err(), io.ErrUnexpectedEOF), resp)
+	if params.MaxTokens.Valid() && failure.asksForCompletionTokens() {
+		m.refusesMaxTokens.Store(true) // Azure and gateways offer OpenAI's models under any name.
+		return m.call(ctx, messages, onSlow)
+	}
+	return nil, failure
+}
+
+func (m *model) params(messages []message) openai.ChatCompletionNewParams {
+	params := openai.ChatCompletionNewParams{Model: m.name, Messages: prompt(messages)}
+	if m.refusesMaxTokens.Load() {
+		params.MaxCompletionTokens = openai.Int(maxAnswerTokens)
+	} else {
+		params.MaxTokens = openai.Int(maxAnswerTokens)
+	}
+
+	if m.name == defaultModel {
 		params.ReasoningEffort = openai.ReasoningEffortNone // Hidden reasoning would use the tokens of the answer.
 	}
-	for i, next := range messages[1:] {
-		if next.Role == "assistant" && next.Text != "" {
-			params.Messages = append(params.Messages, openai.UserMessage(messages[i].Text), openai.AssistantMessage(next.Text))
-		}
-	}
-	params.Messages = append(params.Messages, openai.UserMessage(messages[len(messages)-1].Text))
 	return params
 }
 
-// explainError returns the response for a failed call, and the provider's reason, which is only for the log.
-// It reads the provider's response, because the SDK's error omits the reason. resp can be nil.
-func explainError(err error, resp *http.Response) (status int, text, reason string) {
-	reason = err.Error()
-	if resp != nil && resp.StatusCode >= 400 {
-		body, _ := io.ReadAll(io.LimitReader(resp.Body, 1000))
-		reason = fmt.Sprintf("%s: %s", resp.Status, body)
+// awaitFirstChunk reports whether the stream has a chunk. The context of the stream limits the wait.
+func awaitFirstChunk(stream *chunkStream, onSlow func()) bool {
+	if stream.Err() != nil {
+		return false
 	}
-	switch {
-	case tooLong.MatchString(reason):
-		return http.StatusBadRequest, "This chat is too long for the model. Start a new chat, or send a shorter message.", reason
-	case resp != nil && resp.StatusCode == http.StatusBadRequest:
-		return http.StatusBadRequest, "The model rejected this message. Change it, or start a new chat.", reason
-	}
-	return http.StatusInternalServerError, "the model is unavailable", reason
-}
 
-// explainEnd returns the note for an answer that the model has ended. A whole answer has no note.
-func explainEnd(finishReason, text string) string {
-	switch finishReason {
-	case "stop", "eos", "eos_token", "stop_sequence": // OpenAI sends only the first of these.
-		if text == "" {
-			return "The model sent no text."
-		}
-		return ""
-	case "length":
-		return "Cut off: the answer reached the length limit."
-	case "content_filter":
-		return "Cut off by the provider's content filter."
+	hasChunk := make(chan bool, 1)
+	go func() { hasChunk <- stream.Next() }()
+
+	select {
+	case ok := <-hasChunk:
+		return ok
+	case <-time.After(firstEventWait):
+		onSlow()
+		return <-hasChunk
 	}
-	return "Cut off: the model ended its answer early."
 }

@@ -9,11 +9,14 @@ import { check, createClient, events } from "/reqlock.js";
  *   | { type: "text-start" | "text-end" }} AnswerEvent
  */
 
+const maxQuestion = 10_000; // characters, as in question.go
+
 const form = document.forms[0];
-const field = /** @type {HTMLInputElement} */ (document.getElementById("text"));
+const field = /** @type {HTMLTextAreaElement} */ (document.getElementById("text"));
 const sendButton = /** @type {HTMLButtonElement} */ (document.getElementById("send"));
 const stopButton = /** @type {HTMLButtonElement} */ (document.getElementById("stop"));
 const newButton = /** @type {HTMLButtonElement} */ (document.getElementById("new"));
+const scroller = /** @type {HTMLElement} */ (document.getElementById("messages"));
 const log = /** @type {HTMLElement} */ (document.getElementById("log"));
 const statusLine = /** @type {HTMLElement} */ (document.getElementById("status"));
 const deliveryLine = /** @type {HTMLElement} */ (document.getElementById("delivery"));
@@ -42,6 +45,9 @@ let unsent = JSON.parse(sessionStorage.getItem(api) ?? "null");
  */
 let stopResult = null;
 
+/** The latest request for the history in the background. A newer request or a new message aborts it. */
+let background = new AbortController();
+
 /** @param {"retrying" | "connected"} status */
 function showStatus(status) {
   statusLine.textContent = status === "retrying" ? "Waiting for the server…" : "";
@@ -62,6 +68,13 @@ function setBusy(busy) {
   stopButton.disabled = !busy;
 }
 
+/** @param {string} notice */
+function setNotice(notice) {
+  errorLine.textContent = notice;
+  errorLine.classList.toggle("note", notice === "Stopped.");
+  deliveryLine.textContent = "";
+}
+
 /** @param {HTMLElement} paragraph @param {string} [note] */
 function addNote(paragraph, note) {
   if (note) paragraph.append(Object.assign(document.createElement("small"), { className: "note", textContent: note }));
@@ -74,16 +87,33 @@ function addMessage({ id, role, text, note }) {
   paragraph.className = role;
   paragraph.textContent = text;
   addNote(paragraph, note);
-  document.getElementById(paragraph.id)?.remove(); // The history can already have a resumed answer.
+  document.getElementById(paragraph.id)?.remove(); // The log can already have a resumed answer or a resent question.
   return log.appendChild(paragraph);
 }
 
-async function loadHistory() {
-  const response = await client.fetch(`${api}/messages`).then(check);
-  /** @type {Message[]} */
-  const messages = await response.json();
+/** @param {RequestInit} [init] @returns {Promise<Message[]>} */
+async function fetchHistory(init) {
+  const response = await client.fetch(`${api}/messages`, init).then(check);
+  return response.json();
+}
+
+/** peekHistory fetches the history in the background. After a failure or an abort, it returns no messages. */
+function peekHistory() {
+  background.abort();
+  background = new AbortController();
+  const { signal } = background;
+  return fetchHistory({ signal }).then((messages) => (signal.aborted ? [] : messages), () => []);
+}
+
+/** @param {Message[]} messages */
+function showHistory(messages) {
   log.replaceChildren();
   messages.forEach(addMessage);
+  confirmSent(messages);
+}
+
+/** confirmSent removes the question from the field if the history has it. @param {Message[]} messages */
+function confirmSent(messages) {
   if (!messages.some(({ id }) => id === unsent?.id)) return;
   if (field.value === unsent?.text) field.value = "";
   unsent = null;
@@ -91,7 +121,7 @@ async function loadHistory() {
 }
 
 async function loadChat() {
-  await loadHistory();
+  showHistory(await fetchHistory());
   return client.resume(); // the running answer, or null
 }
 
@@ -121,32 +151,61 @@ async function describe({ code, message }) {
  * @returns {Promise<void>}
  */
 async function show(request) {
+  background.abort();
   setBusy(true);
-  errorLine.textContent = "";
-  deliveryLine.textContent = "";
+  setNotice("");
   stopResult = null;
+
   try {
     const response = await request.then(check);
-    await loadHistory(); // The question is saved by now, and so is an answer that has just ended.
+    showHistory(await fetchHistory()); // The question is saved by now, and so is an answer that has just ended.
     await readAnswer(response);
-    if (unsent) errorLine.textContent = "Your message was not sent. Please send it again.";
+    if (unsent) setNotice("Your message was not sent. Please send it again.");
   } catch (thrown) {
     const error = /** @type {ReqlockError} */ (thrown);
     if (error.code === "network" || error.code === "stream_gone") return show(loadChat());
-    errorLine.textContent = await describe(error);
-    deliveryLine.textContent = "";
+    setNotice(await describe(error));
+    if (error.code === "interrupted" && unsent) peekHistory().then(confirmSent);
   }
-  errorLine.classList.toggle("note", errorLine.textContent === "Stopped.");
   setBusy(false);
+}
+
+/** catchUp shows the messages of other tabs. Send stays enabled meanwhile, because a click on it can cause the focus. */
+async function catchUp() {
+  if (document.hidden || sendButton.disabled) return;
+  const messages = await peekHistory();
+  if (messages.every(({ id }) => document.getElementById(`message-${id}`))) return;
+
+  setNotice("");
+  showHistory(messages);
+  if (messages.at(-1)?.role === "user") show(client.resume());
 }
 
 form.onsubmit = (event) => {
   event.preventDefault();
+  const text = field.value;
+  if (!text.trim()) return;
+
+  scroller.scrollTop = 0;
+  if ([...text].length > maxQuestion) {
+    setNotice(`The message is too long. The limit is ${maxQuestion.toLocaleString("en")} characters.`);
+    return;
+  }
+
   // A second attempt needs the same ID, so that the client recognises it.
-  if (field.value !== unsent?.text) unsent = { id: newID(), text: field.value };
+  if (text !== unsent?.text) unsent = { id: newID(), text };
   const body = JSON.stringify(unsent);
   sessionStorage.setItem(api, body);
+
+  addMessage({ ...unsent, role: "user" });
   show(client.fetch(`${api}/messages`, { method: "POST", body }));
+};
+
+field.onkeydown = (event) => {
+  const composing = event.isComposing || event.keyCode === 229; // Safari sets only the code for the Enter of an IME.
+  if (event.key !== "Enter" || event.shiftKey || composing) return;
+  event.preventDefault();
+  sendButton.click();
 };
 
 stopButton.onclick = () => {
@@ -157,6 +216,9 @@ stopButton.onclick = () => {
 };
 
 newButton.onclick = () => location.assign(`?chat=${newID()}`);
+
+window.addEventListener("focus", catchUp);
+document.addEventListener("visibilitychange", catchUp);
 
 field.value = unsent?.text ?? "";
 show(loadChat());

@@ -31,6 +31,7 @@ export function openChat(id, { headers, onStatus, onHistory, onDelivery }) {
     },
     prepareReconnectToStreamRequest: () => ({ api: `${api}/stream` }),
     async fetch(url, init) {
+      background.abort();
       const response = await client.fetch(url, init).then(check);
       await loadHistory(); // The history can have changed during the wait.
       return response;
@@ -38,6 +39,7 @@ export function openChat(id, { headers, onStatus, onHistory, onDelivery }) {
   });
   const chat = new Chat({ id, transport });
   let connection = new AbortController();
+  let background = new AbortController(); // the latest request of peekHistory
 
   /** @param {string} url @param {RequestInit} init */
   async function fetchAttempt(url, init) {
@@ -51,17 +53,36 @@ export function openChat(id, { headers, onStatus, onHistory, onDelivery }) {
   function connect() {
     connection = new AbortController();
     connection.signal.onabort = chat.stop;
-    return () => connection.abort();
+    return () => {
+      connection.abort();
+      background.abort();
+    };
   }
 
-  async function loadHistory() {
-    const { signal } = connection;
+  /** @param {AbortSignal} signal */
+  async function fetchHistory(signal) {
     const response = await client.fetch(`${api}/messages`, { signal }).then(check);
     /** @type {SavedMessage[]} */
     const messages = await response.json();
     signal.throwIfAborted();
+    return messages;
+  }
+
+  /** peekHistory fetches the history in the background. If it fails, or a newer request starts, it returns no messages. */
+  function peekHistory() {
+    background.abort();
+    background = new AbortController();
+    return fetchHistory(background.signal).catch(() => []);
+  }
+
+  /** @param {SavedMessage[]} messages */
+  function showHistory(messages) {
     chat.messages = messages.map(({ id, role, text, note }) => ({ id, role, metadata: { note }, parts: [{ type: "text", text }] }));
     onHistory?.(messages);
+  }
+
+  async function loadHistory() {
+    showHistory(await fetchHistory(connection.signal));
   }
 
   async function load() {
@@ -70,5 +91,5 @@ export function openChat(id, { headers, onStatus, onHistory, onDelivery }) {
   }
 
   const stop = () => Promise.all([chat.stop(), client.stop()]); // chat.stop alone would only disconnect.
-  return { chat, connect, stop, load };
+  return { chat, connect, stop, load, peekHistory, showHistory };
 }

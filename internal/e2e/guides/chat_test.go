@@ -34,7 +34,7 @@ func TestChatGuide(t *testing.T) {
 		follower := b.send(t, "ann", "POST /chats/click/messages", message)
 		assert.Equal(t, "joined", follower.Header.Get(middleware.RoleHeader))
 		assert.Equal(t, bodyOf(t, leader), bodyOf(t, follower))
-		assert.Regexp(t, `"role":"user".*"text":"one two three four five six ","role":"assistant"}]$`, bodyOf(t, b.send(t, "ann", "GET /chats/click/messages", "")))
+		assert.Regexp(t, `"role":"user".*"text":"one two three four five six[^"]*","role":"assistant"}]$`, bodyOf(t, b.send(t, "ann", "GET /chats/click/messages", "")))
 		assert.Equal(t, "[]", bodyOf(t, b.send(t, "bob", "GET /chats/click/messages", "")))
 	})
 	t.Run("a resend of an answered message changes nothing", func(t *testing.T) {
@@ -87,7 +87,7 @@ func checkRetryReloadAndStop(t *testing.T, a, b pod) {
 		require.NoError(t, first.Body.Close())
 		assert.Equal(t, http.StatusGone, b.send(t, "bob", "GET /chats/reload/stream", "", "Last-Event-ID", id).StatusCode)
 		rest := bodyOf(t, b.send(t, "ann", "GET /chats/reload/stream", "", "Last-Event-ID", id))
-		assert.Regexp(t, `(?s)^data:{"id":"text","type":"text-start"}.*one .*six .*\[DONE]`, rest)
+		assert.Regexp(t, `(?s)^data:{"id":"text","type":"text-start"}.*one .*six.*\[DONE]`, rest)
 	})
 	t.Run("stop", func(t *testing.T) {
 		running := a.send(t, "ann", "POST /chats/stop/messages", `{"id":"1","text":"`+strings.Repeat("more ", 100)+`"}`)

@@ -14,6 +14,8 @@ import (
 const (
 	expensive    = "expensive" // word for which the model reports more tokens than the monthly budget allows
 	flagged      = "flagged"   // word that makes a prompt invalid, in any of its messages
+	firewalled   = "DROP"      // word for which a firewall in front of the provider blocks the request
+	overflow     = "overflow"  // word in place of which the model sends fullContext as an event
 	refusal      = "I refuse." // text that the model sends in the field for refusals
 	contextBytes = 400         // size of the longest prompt
 )
@@ -27,13 +29,16 @@ type modelError struct {
 var (
 	wrongKey      = modelError{401, `{"error":{"message":"Incorrect API key provided","type":"invalid_request_error","param":null,"code":"invalid_api_key"}}`}
 	invalidPrompt = modelError{400, `{"error":{"message":"Invalid prompt: your prompt was flagged","type":"invalid_request_error","param":null,"code":"invalid_prompt"}}`}
+	serverError   = modelError{500, `{"error":{"message":"The server had an error","type":"server_error"}}`}
+	blocked       = modelError{403, "<h1>Forbidden</h1>"}
+	oldLimit      = modelError{400, `{"error":{"message":"Unsupported parameter: 'max_tokens' is not supported with this model. Use 'max_completion_tokens' instead.","param":"max_tokens","code":"unsupported_parameter"}}`}
 
 	// These two are from llama-server, whose code is a number. Some chat templates require alternating roles.
 	fullContext = modelError{400, `{"error":{"code":400,"message":"request (5052 tokens) exceeds the available context size (4096 tokens), try increasing it","type":"exceed_context_size_error"}}`}
 	wrongRoles  = modelError{500, `{"error":{"code":500,"message":"Conversation roles must alternate","type":"server_error"}}`}
 )
 
-// A modelCall streams the words from its channel. The model sends no header before the first word.
+// A modelCall streams the words from its channel. By default, the model sends no header before the first word.
 type modelCall struct {
 	body   gjson.Result
 	prompt string // texts of the messages, as a JSON array
@@ -60,6 +65,10 @@ func (c modelCall) rejection() *modelError {
 	switch {
 	case strings.Contains(c.prompt, flagged):
 		return &invalidPrompt
+	case strings.Contains(c.prompt, firewalled):
+		return &blocked
+	case c.body.Get("model").Str == "openai-alias" && c.body.Get("max_tokens").Exists():
+		return &oldLimit
 	case len(c.prompt) > contextBytes:
 		return &fullContext
 	}
@@ -74,6 +83,10 @@ func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 	if failure == nil {
 		failure = call.rejection()
 	}
+	if answer := s.fixedAnswer.Load(); answer != nil {
+		call.finish(*answer)
+	}
+	earlyHeader := s.earlyHeader.Load()
 	s.calls <- call
 	w.Header().Set("Content-Type", "text/event-stream")
 	if failure != nil {
@@ -84,6 +97,9 @@ func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(failure.status)
 		_, _ = io.WriteString(w, failure.body)
 		return
+	}
+	if earlyHeader {
+		_ = http.NewResponseController(w).Flush()
 	}
 	for tokens := 1; ; {
 		select {
@@ -96,6 +112,9 @@ func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 			switch word {
 			case expensive:
 				tokens = 12_000_000
+			case overflow:
+				fmt.Fprintf(w, "data: %s\n\n", fullContext.body)
+				return
 			case refusal:
 				field = "refusal"
 			}

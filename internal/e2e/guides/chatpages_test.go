@@ -259,7 +259,7 @@ var scenarios = map[string]scenario{
 		b.say("hi")
 		long := strings.Repeat("a", contextBytes)
 		s.nextCall().finish(long)
-		b.endsWith(flagged, "hi", long)
+		b.endsWith(flagged+leftOut, "hi", long)
 
 		b.say("more")
 		s.nextCall()

@@ -4,15 +4,12 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"os/exec"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/tidwall/gjson"
-
-	"github.com/reqlock/reqlock/internal/testkit/proctest"
 )
 
 const (
@@ -84,7 +81,7 @@ func TestChatExplainsHowAnAnswerEnded(t *testing.T) {
 	assert.Contains(t, bodyOf(t, p.send(t, "ann", "GET /chats/broken/messages", "")), `"note":"Incomplete."`)
 }
 
-func TestChatOmitsUnansweredQuestionsFromThePrompt(t *testing.T) {
+func TestChatOmitsRejectedQuestionsFromThePrompt(t *testing.T) {
 	s, p := startChatPod(t, "OPENAI_API_KEY=test")
 	s.exchange(p, "1", "first", func(c modelCall) { c.finish("one") })
 	assert.Contains(t, bodyOf(t, p.ask(t, "1", flagged)), questionRejected)
@@ -109,6 +106,8 @@ func TestChatExplainsAndLogsTheErrorsOfProviders(t *testing.T) {
 		{modelError{413, "<h1>413 Request Entity Too Large</h1>\nforged line"}, `</h1>\nforged line`, chatTooLong},
 		{modelError{200, `data: {"error":{"message":"The context window has 1024 tokens"}}` + "\n\n"}, "1024 tokens", chatTooLong},
 		{invalidPrompt, "invalid_prompt", questionRejected},
+		{modelError{200, `data: {"error":{"message":"The input was flagged by moderation"}}` + "\n\n"}, "by moderation", questionRejected},
+		{modelError{404, "404 page not found"}, "OPENAI_BASE_URL, which usually ends with /v1", unavailable},
 		{wrongKey, "invalid_api_key", unavailable},
 		{modelError{429, `{"error":{"message":"Rate limit reached","code":"rate_limit_exceeded"}}`}, "Rate limit reached", unavailable},
 		{modelError{200, ""}, "unexpected EOF", unavailable},
@@ -137,19 +136,35 @@ func TestChatChargesThePricesOfItsEnvironment(t *testing.T) {
 	assert.Contains(t, bodyOf(t, p.ask(t, "1", "third")), "insufficient_quota")
 }
 
-func TestChatDoesNotStartWithoutValidPrices(t *testing.T) {
-	for env, variable := range map[string]string{
-		"OPENAI_MODEL=other":                           "OPENAI_INPUT_PRICE",
-		"OPENAI_INPUT_PRICE=1":                         "OPENAI_OUTPUT_PRICE",
-		"OPENAI_INPUT_PRICE=0,5 OPENAI_OUTPUT_PRICE=1": "OPENAI_INPUT_PRICE",
-		"OPENAI_INPUT_PRICE=1 OPENAI_OUTPUT_PRICE=-1":  "OPENAI_OUTPUT_PRICE",
-		"OPENAI_INPUT_PRICE=NaN OPENAI_OUTPUT_PRICE=1": "OPENAI_INPUT_PRICE",
-		"OPENAI_INPUT_PRICE=Inf OPENAI_OUTPUT_PRICE=1": "OPENAI_INPUT_PRICE",
+func TestChatLimitsAnswersWithTheParameterOfTheModel(t *testing.T) {
+	for model, parameter := range map[string]string{
+		"llama3.2":     "max_tokens",
+		"gpt-oss:20b":  "max_tokens",
+		"gpt-6-luna":   "max_completion_tokens",
+		"openai/o3":    "max_completion_tokens",
+		"openai-alias": "max_completion_tokens",
 	} {
-		cmd := exec.Command(buildExample(t, "chat"))
-		cmd.Env = append(strings.Fields(env), "OPENAI_BASE_URL=http://localhost:0", "ADDR=localhost:0")
-		process := proctest.Start(t, cmd)
-		process.WaitFor("set " + variable)
-		assert.Equal(t, 1, process.ExitCode(), env)
+		s, p := startChatPod(t, "OPENAI_MODEL="+model, "OPENAI_INPUT_PRICE=0", "OPENAI_OUTPUT_PRICE=0")
+		s.prompts(p, "1", "first")
+		call, _ := s.exchange(p, "1", "second", func(c modelCall) { c.finish("two") })
+		assert.Equal(t, `["first","ok","second"]`, call.prompt, model)
+		assert.Equal(t, `{"`+parameter+`":2000}`, call.body.Get("{max_tokens,max_completion_tokens}").Raw, model)
+	}
+}
+
+func TestChatNamesTheFaultOfARequest(t *testing.T) {
+	_, p := startChatPod(t)
+	for body, want := range map[string]string{
+		`{id:1}`:               "not valid JSON",
+		`{"id":"1"`:            "not valid JSON",
+		`{"id":1,"text":"hi"}`: "wrong type",
+		`{"text":"hi"}`:        `needs an "id"`,
+		`{"id":"1"}`:           `needs a "text"`,
+
+		`{"id":"1","text":"` + strings.Repeat("好", 10_001) + `"}`: "too long",
+	} {
+		resp := p.send(t, "ann", "POST /chats/1/messages", body)
+		assert.Equal(t, http.StatusBadRequest, resp.StatusCode)
+		assert.Contains(t, gjson.Get(bodyOf(t, resp), "error.message").Str, want)
 	}
 }

@@ -41,6 +41,8 @@ type site struct {
 	calls chan modelCall
 
 	modelFailure atomic.Pointer[modelError] // response to every call, or nil
+	fixedAnswer  atomic.Pointer[string]     // answer to every valid call, or nil
+	earlyHeader  atomic.Bool                // whether the model sends its header before the first word
 
 	proxy          *httptest.Server
 	routes         *http.ServeMux
@@ -59,7 +61,7 @@ func startSite(t *testing.T, path string, bundle []byte) *site {
 		s.pods[i] = startPod(t, buildExample(t, "chat"), "REDIS_ADDR="+s.redis.Addr(), "OPENAI_BASE_URL="+model.URL, "OPENAI_API_KEY=test")
 	}
 	s.routes.HandleFunc("/usechat", func(w http.ResponseWriter, _ *http.Request) {
-		_, _ = io.WriteString(w, `<!doctype html><div id="root"></div><script type="module" src="/app.js"></script>`)
+		_, _ = io.WriteString(w, `<!doctype html><link rel="stylesheet" href="/chat.css"><div id="root"></div><script type="module" src="/app.js"></script>`)
 	})
 	s.routes.HandleFunc("/app.js", func(w http.ResponseWriter, r *http.Request) {
 		http.ServeContent(w, r, "app.js", time.Time{}, bytes.NewReader(bundle))

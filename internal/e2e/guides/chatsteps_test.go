@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -14,6 +15,8 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
+
+const demoHint = "reload the page"
 
 // chatStep returns the first shell block of the chat guide that contains text.
 func chatStep(t *testing.T, text string) string {
@@ -41,6 +44,7 @@ func TestChatStartsWithOneCommand(t *testing.T) {
 	assert.Equal(t, 1, strings.Count(shell.Output(), "the model was called"))
 
 	p := pod{shell, addr}
+	assert.Contains(t, bodyOf(t, p.send(t, "ann", "GET /", "")), demoHint)
 	checkRetryReloadAndStop(t, p, p)
 	for _, step := range []struct{ chat, text, want string }{
 		{"flagged", "a forbidden word", questionRejected},
@@ -50,6 +54,18 @@ func TestChatStartsWithOneCommand(t *testing.T) {
 		assert.Contains(t, bodyOf(t, p.ask(t, step.chat, step.text)), step.want)
 	}
 	assert.NotRegexp(t, "WARN|ERROR|panic", shell.Output())
+}
+
+func TestChatDemoStreamsShortAnswersForSeconds(t *testing.T) {
+	p := startPod(t, buildExample(t, "chat"))
+	for _, text := range []string{"hello", "请用简单的话解释一下分布式锁是怎么工作的，以及为什么需要它。"} {
+		t.Run(text, func(t *testing.T) {
+			t.Parallel()
+			start := time.Now()
+			assert.Contains(t, bodyOf(t, p.ask(t, text, text)), "[DONE]")
+			assert.Greater(t, time.Since(start), 4*time.Second)
+		})
+	}
 }
 
 func TestChatStepsStartTwoPods(t *testing.T) {
@@ -94,6 +110,8 @@ func TestChatCopyRunsWithoutTheDemo(t *testing.T) {
 		call.finish("an answer")
 	}()
 	assert.Regexp(t, `(?s)an answer.*\[DONE]`, bodyOf(t, p.send(t, "ann", "POST /chats/1/messages", message)))
-	assert.Contains(t, bodyOf(t, p.send(t, "ann", "GET /", "")), "<title>Chat</title>")
+	page := bodyOf(t, p.send(t, "ann", "GET /", ""))
+	assert.Contains(t, page, "<title>Chat</title>")
+	assert.NotContains(t, page, demoHint)
 	p.shutDown(t)
 }

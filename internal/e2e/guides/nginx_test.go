@@ -66,7 +66,9 @@ func TestChatPagesBehindNginx(t *testing.T) {
 			b.endsWith("hi", "one ", failed)
 			b.screenshot()
 			b.say("again")
-			s.nextCall().finish("two")
+			call := s.nextCall()
+			require.Equal(t, `["hi\n\nagain"]`, call.prompt)
+			call.finish("two")
 			b.endsWith("hi", "again", "two")
 		},
 		"a pod is killed before the first word": func(t *testing.T, s *site, b tab) {

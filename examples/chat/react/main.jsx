@@ -1,0 +1,11 @@
+// @ts-nocheck: This file is for a Vite project. The example does not install the types of react-dom.
+import { createRoot } from "react-dom/client";
+import { Conversation } from "./Conversation.jsx";
+import "./chat.css";
+
+const id = new URLSearchParams(location.search).get("chat") || "1";
+const openNewChat = () => location.assign(`?chat=${Date.now()}`);
+
+createRoot(document.getElementById("root")).render(
+  <Conversation key={id} id={id} headers={{ Authorization: "Bearer ann-token" }} onNewChat={openNewChat} />,
+);
