@@ -110,7 +110,8 @@ func readPrices(modelName string) (quota.Price, error) {
 
 func readPrice(variable string) (quota.Micros, error) {
 	price, err := strconv.ParseFloat(os.Getenv(variable), 64)
-	if err != nil || math.IsNaN(price) || price < 0 || price > 1e6 {
+	inRange := price >= 0 && price <= 1e6 // false for NaN
+	if err != nil || !inRange {
 		return 0, fmt.Errorf("set %s to the model's price for a million tokens, such as 0.25, or 0 for a local server", variable)
 	}
 

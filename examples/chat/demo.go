@@ -42,6 +42,7 @@ func startDemoServers(cfg *config) error {
 		cfg.redisAddr = store.Addr()
 		log.Print("demo: REDIS_ADDR is not set, so this pod uses an embedded Redis; its data is not shared or saved")
 	}
+
 	if cfg.modelKey == "" && cfg.modelURL == "" {
 		cfg.modelName = defaultModel
 		cfg.modelURL = httptest.NewServer(http.HandlerFunc(simulateModel)).URL
@@ -59,6 +60,7 @@ func simulateModel(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	log.Print("demo: the model was called")
+
 	var promptWords []string
 	for _, m := range body.Messages {
 		promptWords = append(promptWords, strings.Fields(m.Content)...)
@@ -72,10 +74,14 @@ func simulateModel(w http.ResponseWriter, r *http.Request) {
 		rejectPrompt(w, "invalid_prompt", "The prompt contains a forbidden word.")
 		return
 	}
-	words, finishReason := answerWords(body.Messages[len(body.Messages)-1].Content), "stop"
+
+	words := answerWords(body.Messages[len(body.Messages)-1].Content)
+	finishReason := "stop"
 	if len(words) > space {
-		words, finishReason = words[:space], "length"
+		words = words[:space]
+		finishReason = "length"
 	}
+
 	w.Header().Set("Content-Type", "text/event-stream")
 	for _, word := range words {
 		time.Sleep(wordInterval)
@@ -85,6 +91,7 @@ func simulateModel(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
+
 	usage := fmt.Sprintf(`{"prompt_tokens":%d,"completion_tokens":%d}`, len(promptWords), len(words))
 	fmt.Fprintf(w, `data: {"choices":[{"finish_reason":%q}],"usage":%s}`+"\n\n", finishReason, usage)
 	fmt.Fprint(w, "data: [DONE]\n\n")

@@ -31,22 +31,27 @@ func run() error {
 	if err != nil {
 		return err
 	}
+
 	options, err := redisOptions(cfg.redisAddr)
 	if err != nil {
 		return err
 	}
 	rdb := redis.NewClient(options)
 	defer rdb.Close()
+
 	locks, err := redislock.New(rdb)
 	if err != nil {
 		return err
 	}
 	defer locks.Close() // runs after the server has shut down
+
 	limits, err := newLimits(locks, cfg)
 	if err != nil {
 		return err
 	}
-	router, err := newRouter(locks, &service{history: redisHistory{rdb}, model: newModel(cfg)}, cfg.pageHint, limits...)
+
+	chats := &service{history: redisHistory{rdb}, model: newModel(cfg)}
+	router, err := newRouter(locks, chats, cfg.pageHint, limits...)
 	if err != nil {
 		return err
 	}
@@ -59,19 +64,24 @@ func serve(addr string, handler http.Handler) error {
 	if err != nil {
 		return fmt.Errorf("%w; set ADDR to a free address, such as localhost:8090", err)
 	}
+
 	srv := &http.Server{Handler: handler, ReadTimeout: time.Minute}
 	signalled, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+
 	failed := make(chan error, 1)
 	go func() { failed <- srv.Serve(listener) }()
 	log.Printf("serving on http://%s/", listener.Addr())
+
 	select {
 	case err := <-failed:
 		return err
 	case <-signalled.Done():
 	}
+
 	stop() // A second signal ends the process immediately.
 	log.Print("shutting down after the running answers")
+
 	// The extra minute covers the waits for the key and for a slot.
 	ctx, cancel := context.WithTimeout(context.Background(), maxAnswer+time.Minute)
 	defer cancel()
