@@ -1,6 +1,6 @@
 // @ts-nocheck: This file is for a Vite project. The example does not install the types of react-dom.
 import { createRoot } from "react-dom/client";
-import { Conversation } from "./Conversation.jsx";
+import { Conversation } from "./Conversation.jsx"; // eslint-disable-line no-unused-vars -- ESLint 9 does not see uses in JSX.
 import "./chat.css";
 
 const id = new URLSearchParams(location.search).get("chat") || "1";
