@@ -27,9 +27,9 @@ const finalAttemptGap = 50 * time.Millisecond
 // continues the backoff of its predecessor, so a long queue costs the back end
 // no more than a single caller.
 type keyState struct {
-	reachable   atomic.Bool  // whether the back end answered the latest attempt
-	finished    atomic.Int32 // the number of leases that were released since the queue was empty
-	reservation atomic.Int64 // the Ticket with which this process has reserved the key, or 0
+	reachable    atomic.Bool  // whether the back end answered the latest attempt
+	servedInARow atomic.Int32 // the number of releases since the queue was empty or another process held the key
+	reservation  atomic.Int64 // the Ticket with which this process has reserved the key, or 0
 
 	// Only the contender uses these fields.
 	busyAttempts        int       // the backoff's count of attempts that found the key held; 0 after a grant
@@ -44,6 +44,9 @@ func (s *keyState) record(err error) {
 	s.next = errors.Is(err, ErrReserved)
 	switch {
 	case err == nil:
+		if s.busyAttempts > 0 {
+			s.servedInARow.Store(0)
+		}
 		s.busyAttempts = 0
 		s.reservation.Store(0)
 	case errors.Is(err, lock.ErrBusy):
@@ -360,7 +363,6 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 		return nil, l.unavailable(err)
 	}
 	l.heat.addGrant(c.key, c.contended())
-	l.measureClockLead(sent, fence)
 	ls := newLease(ctx, l, c, claim, fence)
 	if !ls.start(sent) {
 		ls.cancel(errClosed)

@@ -6,13 +6,14 @@ import (
 	"time"
 )
 
-// The heat of a key is a leaky bucket: each grant adds heatPerGrant, and the heat drains in real
-// time. A key is therefore hot after a burst of about eight grants, and stays hot while the process
-// gets at least two grants a second.
+// The heat of a key is a leaky bucket: each grant adds heat, and the heat drains in real time. A key
+// is therefore hot after a burst of nine contended grants. It stays hot with one contended grant in
+// two seconds, or with four uncontended grants a second.
 const (
-	heatPerGrant = 500 * time.Millisecond
-	hotAbove     = 8 * heatPerGrant
-	maxHeat      = 12 * heatPerGrant
+	contendedHeat   = 2 * time.Second
+	uncontendedHeat = 250 * time.Millisecond
+	hotAbove        = 8 * contendedHeat
+	maxHeat         = 12 * contendedHeat
 )
 
 // A heatTable remembers which contended keys this process acquires frequently. The local queue
@@ -39,12 +40,17 @@ func (t *heatTable) addGrant(key string, contended bool) {
 
 	entry, keyHash := t.entryFor(key)
 	heat := entry.heatOf(keyHash)
-	if heat == 0 && !contended {
+	switch {
+	case contended:
+		heat += contendedHeat
+	case heat > 0:
+		heat += uncontendedHeat
+	default:
 		return
 	}
 
 	entry.keyHash = keyHash
-	entry.coldAt = time.Now().Add(min(heat+heatPerGrant, maxHeat))
+	entry.coldAt = time.Now().Add(min(heat, maxHeat))
 }
 
 func (t *heatTable) isHot(key string) bool {

@@ -20,7 +20,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/singleflight"
@@ -61,9 +60,7 @@ type Locker struct {
 	limiter  limiter            // the limit of attempts
 	releases limiter
 	load     lag.Gauge
-
-	heat      heatTable
-	clockLead atomic.Int64 // the time.Duration by which the local clock is ahead of the store's
+	heat     heatTable
 
 	lifetime context.Context // cancelled by Close, with mu held
 	stop     context.CancelFunc

@@ -21,8 +21,9 @@ import (
 //     processTicket.
 
 const (
-	// maxShortQueue is the number of callers that a process serves in order of arrival before its
-	// queue must be empty again. With more callers, the key is hot. See also heatTable.
+	// maxShortQueue limits the callers of a process that compete by their arrival. It counts the
+	// callers in the queue, and those that the process has just served in a row. With more
+	// callers, the key is hot. heatTable finds the other hot keys.
 	maxShortQueue = 4
 
 	// minOrderedWait is the shortest wait for which a caller gets a ticket. The network alone
@@ -36,10 +37,6 @@ const (
 	// plausible clock skew. Without it, each new caller of a process with a slow clock would
 	// overtake the callers that wait in other processes.
 	newcomerPenalty = time.Hour
-
-	// minClockLead is the smallest lead over the store's clock that tickets compensate. A
-	// synchronised clock is more exact than that measurement.
-	minClockLead = time.Second
 
 	// maxReleaseDelay is how long a release waits for the next caller's reservation.
 	maxReleaseDelay = 50 * time.Millisecond
@@ -55,6 +52,10 @@ var ErrReserved = fmt.Errorf("%w, and reserved for this process", lock.ErrBusy)
 // A Ticket is the priority of a claim, as a time in Unix microseconds. The lowest ticket is
 // served first. 0 is no ticket.
 type Ticket int64
+
+// ticketAt uses the local clock. Correcting it by the store's fences would starve a process that
+// has had no grant yet, if the store's clock is slow.
+func ticketAt(t time.Time) Ticket { return Ticket(t.UnixMicro()) }
 
 // lowerTicket returns the ticket that is served first, or 0 if both are 0.
 func lowerTicket(a, b Ticket) Ticket {
@@ -95,7 +96,7 @@ func (l *Locker) ticket(c *caller) Ticket {
 	if !c.contended() {
 		return 0
 	}
-	ticket := lowerTicket(l.arrivalTicket(c), l.processTicket(c))
+	ticket := lowerTicket(l.arrivalTicket(c), c.processTicket())
 
 	// The reservation of this process would block a higher ticket.
 	return lowerTicket(ticket, Ticket(c.state.reservation.Load()))
@@ -108,38 +109,18 @@ func (l *Locker) arrivalTicket(c *caller) Ticket {
 		return 0
 	}
 	if waited < c.timeUntilOverdue() {
-		return l.ticketAt(c.arrival().Add(newcomerPenalty))
+		return ticketAt(c.arrival().Add(newcomerPenalty))
 	}
-	return l.ticketAt(c.arrival())
+	return ticketAt(c.arrival())
 }
 
 // processTicket returns the time at which the process began to poll, or 0 until it is overdue.
-func (l *Locker) processTicket(c *caller) Ticket {
+func (c *caller) processTicket() Ticket {
 	s := c.state
 	if s.busyAttempts == 0 || time.Since(s.firstBusy) < c.timeUntilOverdue() {
 		return 0
 	}
-	return l.ticketAt(s.firstBusy)
-}
-
-// ticketAt converts a local time to a ticket. It compensates a fast clock, whose process would
-// otherwise lose against every overdue caller of the other processes.
-func (l *Locker) ticketAt(t time.Time) Ticket {
-	lead := time.Duration(l.clockLead.Load())
-	return Ticket(t.Add(-lead).UnixMicro())
-}
-
-// measureClockLead compares the clocks after a grant. A fence other than 0 is at least the store's
-// time in Unix microseconds, so the result is never too high.
-func (l *Locker) measureClockLead(sent time.Time, fence uint64) {
-	if l.fair == nil || fence == 0 {
-		return
-	}
-	lead := sent.Sub(time.UnixMicro(int64(fence)))
-	if lead < minClockLead {
-		lead = 0
-	}
-	l.clockLead.Store(int64(lead))
+	return ticketAt(s.firstBusy)
 }
 
 // keepsOrder reports whether c competes with other processes by its arrival. An interrupting
@@ -148,7 +129,7 @@ func (l *Locker) keepsOrder(c *caller) bool {
 	if l.fair == nil || c.options.Wait == 0 || c.interrupts() {
 		return false
 	}
-	callers := int(c.state.finished.Load()) + l.queue.Ahead(c.key)
+	callers := int(c.state.servedInARow.Load()) + l.queue.Ahead(c.key)
 	return callers <= maxShortQueue && !l.heat.isHot(c.key)
 }
 

@@ -76,17 +76,20 @@ func TestProcessWithoutOrderReservesAfterAQuarterOfTheWait(t *testing.T) {
 	}
 }
 
-func TestQueueThatNeverEmptiesBecomesHot(t *testing.T) {
+func TestProcessOrdersFourCallersInARow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newScript(nil)
+		s := newScript(replies{"Acquire": {success, success, success, success, success, busy, success}})
 		l := s.open(t, fairScript{s})
 		lease := hold(t, l, lock.Options{})
-		for range 5 {
+		for range 6 {
 			previous := lease
 			time.AfterFunc(time.Second, func() { assert.NoError(t, previous.Release(t.Context())) })
 			lease = hold(t, l, lock.Options{Wait: time.Minute})
 		}
-		assert.Equal(t, []lockcore.Ticket{0, s.overdueAt(0), s.overdueAt(time.Second), s.overdueAt(2 * time.Second), 0, 0}, s.ticketsOf("Acquire"))
+
+		// The sixth caller waits for another process, so the seventh has a ticket again.
+		want := []lockcore.Ticket{0, s.overdueAt(0), s.overdueAt(1000 * ms), s.overdueAt(2000 * ms), 0, 0, 0, s.overdueAt(5100 * ms)}
+		assert.Equal(t, want, s.ticketsOf("Acquire"))
 	})
 }
 
@@ -96,19 +99,24 @@ func TestFrequentKeyIsHotUntilItCools(t *testing.T) {
 		l := s.open(t, fairScript{s})
 		secondCallerHasTicket := func() bool {
 			first := hold(t, l, lock.Options{})
-			time.AfterFunc(20*ms, func() { assert.NoError(t, first.Release(t.Context())) })
+			time.AfterFunc(time.Second, func() { assert.NoError(t, first.Release(t.Context())) })
 			require.NoError(t, hold(t, l, lock.Options{Wait: time.Minute}).Release(t.Context()))
 			tickets := s.ticketsOf("Acquire")
 			return tickets[len(tickets)-1] != 0
 		}
 
-		for range 5 {
+		for range 13 {
 			assert.True(t, secondCallerHasTicket())
 		}
 		for range 50 {
 			assert.False(t, secondCallerHasTicket())
 		}
-		time.Sleep(3 * time.Second)
+
+		// Occasional requests that do not overlap let the key cool.
+		for range 10 {
+			time.Sleep(time.Second)
+			require.NoError(t, hold(t, l, lock.Options{}).Release(t.Context()))
+		}
 		assert.True(t, secondCallerHasTicket())
 	})
 }
@@ -155,18 +163,4 @@ func TestCallerThatLeavesDuringTheReleaseKeepsNoReservation(t *testing.T) {
 		require.NoError(t, lease.Release(t.Context()))
 		assert.Equal(t, []lockcore.Ticket{s.newcomerAt(0)}, s.ticketsOf("Unreserve"))
 	})
-}
-
-func TestTicketsCompensateAFastClock(t *testing.T) {
-	for lead, want := range map[time.Duration]time.Duration{5 * time.Second: -5 * time.Second, 900 * ms: 0, -time.Hour: 0} {
-		synctest.Test(t, func(t *testing.T) {
-			s := newScript(replies{"Acquire": {success, busy, success}})
-			s.clockLead = lead
-			l := s.open(t, fairScript{s})
-			require.NoError(t, hold(t, l, lock.Options{}).Release(t.Context()))
-
-			hold(t, l, lock.Options{Wait: time.Minute})
-			assert.Equal(t, []lockcore.Ticket{0, 0, s.newcomerAt(want)}, s.ticketsOf("Acquire"), "a lead of %v", lead)
-		})
-	}
 }

@@ -54,7 +54,6 @@ type script struct {
 	holder    string        // the result of Holder
 	downUntil time.Duration // the time at which the circuit breaker closes
 	stopAt    time.Duration // the time from which Interrupted returns true, or 0
-	clockLead time.Duration // the time by which the fences of a fairScript are behind the local clock
 
 	mu     sync.Mutex
 	times  map[string][]time.Duration
@@ -173,10 +172,6 @@ func (s sessionScript) Abandon(c lockcore.Claim) { s.record("Abandon", c) }
 
 // A fairScript is a FairBackend.
 type fairScript struct{ *script }
-
-func (s fairScript) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error) {
-	return uint64(time.Now().Add(-s.clockLead).UnixMicro()), s.call(ctx, "Acquire", c)
-}
 
 func (s fairScript) Reserve(ctx context.Context, c lockcore.Claim) bool {
 	return s.call(ctx, "Reserve", c) == nil
