@@ -20,7 +20,7 @@ export function newID() {
 //
 //   onStart(role)            the response begins: leader, queued, joined or replayed
 //   onToken(text, eventID)   an event has arrived; text can be empty
-//   onFinish(reason)         the finish_reason has arrived
+//   onFinish(reason)         optional; the finish_reason has arrived
 //   onUsage(usage)           optional; the token counts have arrived
 export async function chat(request) {
   const { session, model, messages, onStart, onToken, onFinish, onUsage } = request;
@@ -36,7 +36,7 @@ export async function chat(request) {
     if (chunk.error) throw new ChatError(String(chunk.error.message), { code: String(chunk.error.code ?? "") });
     if (chunk.usage) onUsage?.(chunk.usage);
     const choice = chunk.choices?.[0];
-    if (choice?.finish_reason) onFinish(choice.finish_reason);
+    if (choice?.finish_reason) onFinish?.(choice.finish_reason);
     onToken(choice?.delta?.content ?? "", id);
   }
 }
