@@ -90,7 +90,10 @@ func TestUpstreamGetsTheTokenLimitUnderANameThatItAccepts(t *testing.T) {
 		{"openai/o3", newer, []string{newer}, 200},
 		{"alias-of-openai", newer, []string{older, newer}, 200},
 		{"alias-of-openai", older, []string{older}, 400},
-		{"unknown", newer, []string{older}, 400},
+		{"gateway-hides-text", newer, []string{older, newer}, 200},
+		{"gateway-hides-status", newer, []string{older, newer}, 200},
+		{"unknown", newer, []string{older, newer}, 400},
+		{"broken", newer, []string{older}, 500},
 	} {
 		t.Run(tt.model+" "+tt.limit, func(t *testing.T) {
 			received := make(chan string, 8)
@@ -100,6 +103,12 @@ func TestUpstreamGetsTheTokenLimitUnderANameThatItAccepts(t *testing.T) {
 				switch {
 				case tt.model == "unknown":
 					chatapi.WriteError(w, chatapi.BadRequest("The model does not exist."))
+				case tt.model == "broken":
+					chatapi.WriteError(w, &chatapi.Error{Status: 500, Message: "The model has crashed."})
+				case tt.model == "gateway-hides-text" && gjson.GetBytes(body, "max_tokens").Exists():
+					chatapi.WriteError(w, chatapi.BadRequest("The provider returned an error."))
+				case tt.model == "gateway-hides-status" && gjson.GetBytes(body, "max_tokens").Exists():
+					chatapi.WriteError(w, &chatapi.Error{Status: 500, Message: "Use 'max_completion_tokens' instead."})
 				case tt.model == "alias-of-openai" && gjson.GetBytes(body, "max_tokens").Exists():
 					chatapi.WriteError(w, chatapi.BadRequest("Use 'max_completion_tokens' instead."))
 				default:

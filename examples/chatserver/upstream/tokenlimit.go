@@ -33,18 +33,22 @@ func (rl *Relay) sendChat(r *http.Request, body []byte) (*http.Response, error) 
 		return nil, err
 	}
 	resp, err := rl.send(r, path, renamed)
-	if err != nil || resp.StatusCode != http.StatusBadRequest {
+	if err != nil || !mayRefuseOlderLimitName(resp) {
 		return resp, err
 	}
 
-	// On Azure, an OpenAI model can have any name. Its rejection asks for the newer name.
-	// The model has not run, so a second request is safe.
-	rejection := peekBody(resp)
-	if !bytes.Contains(rejection, []byte(newerLimitName)) {
-		return resp, nil
-	}
+	// On Azure, an OpenAI model can have any name. The model has not run, so a second request is safe.
 	_ = resp.Body.Close()
 	return rl.send(r, path, body)
+}
+
+// mayRefuseOlderLimitName reports whether the renamed limit can be the cause of an error.
+// A gateway can replace the text or the status of the model's rejection.
+func mayRefuseOlderLimitName(resp *http.Response) bool {
+	if resp.StatusCode == http.StatusBadRequest || resp.StatusCode == http.StatusUnprocessableEntity {
+		return true
+	}
+	return resp.StatusCode >= 400 && bytes.Contains(peekBody(resp), []byte(newerLimitName))
 }
 
 func needsOlderLimitName(body []byte) bool {
