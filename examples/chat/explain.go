@@ -42,6 +42,19 @@ func (f *modelFailure) mayDependOnPrompt() bool {
 	return f.rejected()
 }
 
+// isOutage reports whether the provider is unreachable or overloaded.
+func (f *modelFailure) isOutage() bool {
+	return f.providerStatus == 0 || f.providerStatus == http.StatusTooManyRequests || f.providerStatus >= http.StatusServiceUnavailable
+}
+
+// mayDependOnMaxTokens also covers a rejection without a known reason, because a gateway can hide the model's error.
+func (f *modelFailure) mayDependOnMaxTokens() bool {
+	reason := f.cause.Error()
+	invalid := f.providerStatus == http.StatusBadRequest || f.providerStatus == http.StatusUnprocessableEntity
+	explained := tooLong.MatchString(reason) || againstPolicy.MatchString(reason)
+	return f.asksForCompletionTokens() || (invalid && !explained)
+}
+
 // asksForCompletionTokens reports whether the provider's error names the replacement for max_tokens.
 func (f *modelFailure) asksForCompletionTokens() bool {
 	reason := f.cause.Error()

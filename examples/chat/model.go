@@ -63,7 +63,7 @@ func newModel(cfg config) *model {
 // without the open questions. If that call succeeds, ask marks them as rejected in messages.
 func (m *model) ask(ctx context.Context, messages []message, onSlow func()) (*chunkStream, *modelFailure) {
 	stream, failure := m.call(ctx, messages, onSlow)
-	if failure == nil || !failure.mayDependOnPrompt() || len(openQuestions(messages)) == 0 {
+	if failure == nil || ctx.Err() != nil || !suspectsOpenQuestions(failure, messages) {
 		return stream, failure
 	}
 
@@ -78,30 +78,52 @@ func (m *model) ask(ctx context.Context, messages []message, onSlow func()) (*ch
 	return stream, failure
 }
 
-// call sends one prompt, and waits for the first chunk.
+// suspectsOpenQuestions reports whether an open question can be the cause of failure.
+func suspectsOpenQuestions(failure *modelFailure, messages []message) bool {
+	if failure.mayDependOnPrompt() {
+		return len(openQuestions(messages)) > 0
+	}
+
+	// Some gateways report a rejection like an error of their own. Such a question must not block the chat forever.
+	return !failure.isOutage() && hasOldOpenQuestion(messages)
+}
+
+// call sends one prompt, with the token limit under a name that the provider accepts.
 func (m *model) call(ctx context.Context, messages []message, onSlow func()) (*chunkStream, *modelFailure) {
+	useMaxTokens := !m.refusesMaxTokens.Load()
+	stream, failure := m.openStream(ctx, m.params(messages, useMaxTokens), onSlow)
+	if failure == nil || !useMaxTokens || !failure.mayDependOnMaxTokens() {
+		return stream, failure
+	}
+
+	// Azure and gateways offer OpenAI's models under any name.
+	stream, secondFailure := m.openStream(ctx, m.params(messages, false), onSlow)
+	if secondFailure != nil && !failure.asksForCompletionTokens() {
+		return nil, failure // The name of the limit was not the cause.
+	}
+
+	m.refusesMaxTokens.Store(true)
+	return stream, secondFailure
+}
+
+// openStream sends one request, and waits for the first chunk.
+func (m *model) openStream(ctx context.Context, params openai.ChatCompletionNewParams, onSlow func()) (*chunkStream, *modelFailure) {
 	var resp *http.Response
-	params := m.params(messages)
 	stream := m.client.Chat.Completions.NewStreaming(ctx, params, option.WithResponseInto(&resp))
 	if awaitFirstChunk(stream, onSlow) {
 		return stream, nil
 	}
 	defer stream.Close()
 
-	failure := explainError(cmp.Or(stream.Err(), io.ErrUnexpectedEOF), resp)
-	if params.MaxTokens.Valid() && failure.asksForCompletionTokens() {
-		m.refusesMaxTokens.Store(true) // Azure and gateways offer OpenAI's models under any name.
-		return m.call(ctx, messages, onSlow)
-	}
-	return nil, failure
+	return nil, explainError(cmp.Or(stream.Err(), io.ErrUnexpectedEOF), resp)
 }
 
-func (m *model) params(messages []message) openai.ChatCompletionNewParams {
+func (m *model) params(messages []message, useMaxTokens bool) openai.ChatCompletionNewParams {
 	params := openai.ChatCompletionNewParams{Model: m.name, Messages: prompt(messages)}
-	if m.refusesMaxTokens.Load() {
-		params.MaxCompletionTokens = openai.Int(maxAnswerTokens)
-	} else {
+	if useMaxTokens {
 		params.MaxTokens = openai.Int(maxAnswerTokens)
+	} else {
+		params.MaxCompletionTokens = openai.Int(maxAnswerTokens)
 	}
 
 	if m.name == defaultModel {

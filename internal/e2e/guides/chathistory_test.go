@@ -70,6 +70,25 @@ func TestChatFindsTheEarlierQuestionThatTheModelRejects(t *testing.T) {
 	assert.Equal(t, []string{`["next"]`}, s.prompts(p, "filter", "next"))
 }
 
+func TestChatRecoversFromARejectionThatLooksLikeAServerError(t *testing.T) {
+	s, p := startChatPod(t)
+	s.prompts(p, "1", sensitive)
+	assert.Equal(t, []string{`["sensitive\n\nagain"]`}, s.prompts(p, "1", "again"))
+	assert.Equal(t, []string{`["sensitive\n\nagain\n\nnext"]`, `["next"]`}, s.prompts(p, "1", "next"))
+	assert.Equal(t, []string{`["next","ok","last"]`}, s.prompts(p, "1", "last"))
+}
+
+func TestChatKeepsAllQuestionsOfALongOutage(t *testing.T) {
+	s, p := startChatPod(t)
+	s.modelFailure.Store(&serverError)
+	for _, text := range []string{"a", "b", "c"} {
+		s.prompts(p, "1", text)
+	}
+
+	s.modelFailure.Store(nil)
+	assert.Equal(t, []string{`["a\n\nb\n\nc\n\nd"]`}, s.prompts(p, "1", "d"))
+}
+
 func TestChatAnswersAResendAfterAStopWithoutText(t *testing.T) {
 	s, p := startChatPod(t)
 	s.earlyHeader.Store(true)

@@ -15,6 +15,7 @@ const (
 	expensive    = "expensive" // word for which the model reports more tokens than the monthly budget allows
 	flagged      = "flagged"   // word that makes a prompt invalid, in any of its messages
 	firewalled   = "DROP"      // word for which a firewall in front of the provider blocks the request
+	sensitive    = "sensitive" // word for which a gateway responds with 500
 	overflow     = "overflow"  // word in place of which the model sends fullContext as an event
 	refusal      = "I refuse." // text that the model sends in the field for refusals
 	contextBytes = 400         // size of the longest prompt
@@ -69,6 +70,10 @@ func (c modelCall) rejection() *modelError {
 		return &blocked
 	case c.body.Get("model").Str == "openai-alias" && c.body.Get("max_tokens").Exists():
 		return &oldLimit
+	case c.body.Get("model").Str == "via-gateway" && c.body.Get("max_tokens").Exists():
+		return &modelError{400, `{"error":{"message":"The provider returned an error"}}`}
+	case strings.Contains(c.prompt, sensitive):
+		return &serverError
 	case len(c.prompt) > contextBytes:
 		return &fullContext
 	}

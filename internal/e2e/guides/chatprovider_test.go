@@ -142,6 +142,7 @@ func TestChatLimitsAnswersWithTheParameterOfTheModel(t *testing.T) {
 		"gpt-oss:20b":  "max_tokens",
 		"gpt-6-luna":   "max_completion_tokens",
 		"openai/o3":    "max_completion_tokens",
+		"via-gateway":  "max_completion_tokens",
 		"openai-alias": "max_completion_tokens",
 	} {
 		s, p := startChatPod(t, "OPENAI_MODEL="+model, "OPENAI_INPUT_PRICE=0", "OPENAI_OUTPUT_PRICE=0")
