@@ -1,4 +1,4 @@
-// @ts-nocheck: This file is for a Vite project. The example does not install the types of react-dom.
+/// <reference types="vite/client" />
 import { createRoot } from "react-dom/client";
 import { Conversation } from "./Conversation.jsx"; // eslint-disable-line no-unused-vars -- ESLint 9 does not see uses in JSX.
 import "./chat.css";
@@ -6,6 +6,7 @@ import "./chat.css";
 const id = new URLSearchParams(location.search).get("chat") || "1";
 const openNewChat = () => location.assign(`?chat=${Date.now()}`);
 
-createRoot(document.getElementById("root")).render(
+const root = /** @type {HTMLElement} */ (document.getElementById("root"));
+createRoot(root).render(
   <Conversation key={id} id={id} headers={{ Authorization: "Bearer ann-token" }} onNewChat={openNewChat} />,
 );

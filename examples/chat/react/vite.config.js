@@ -1,8 +1,10 @@
-// @ts-nocheck: This file is for a Vite project. The example does not install Vite.
 import react from "@vitejs/plugin-react";
 import { defineConfig } from "vite";
 
-// If the service aborts a response, Vite keeps the browser's connection open. The page would then wait for 30 seconds.
+/**
+ * If the service aborts a response, Vite keeps the browser's connection open. The page would then wait for 30 seconds.
+ * @param {import("vite").HttpProxy.ProxyServer} proxy
+ */
 function forwardAborts(proxy) {
   proxy.on("proxyRes", (proxyRes, _request, response) => proxyRes.on("error", () => response.destroy()));
 }
