@@ -73,13 +73,22 @@ func trimVariables(names ...string) error {
 
 		value = strings.TrimSpace(value)
 		if strings.Trim(value, `"'`) != value {
-			return fmt.Errorf("remove the quotes from %s", name)
+			problem := fmt.Errorf("remove the quotes from %s", name)
+			if !serverMayIgnore(name) {
+				return problem
+			}
+			log.Print("warning: ", problem)
 		}
 		if err := os.Setenv(name, value); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// serverMayIgnore reports whether any value of a variable can work. Local servers often check neither the key nor the model.
+func serverMayIgnore(name string) bool {
+	return os.Getenv("OPENAI_BASE_URL") != "" && (name == "OPENAI_API_KEY" || name == "OPENAI_MODEL")
 }
 
 // plainAddr matches host:port, and the path of a Unix socket.
@@ -115,13 +124,8 @@ func readPrice(variable string) (quota.Micros, error) {
 		return 0, fmt.Errorf("set %s to the model's price for a million tokens, such as 0.25, or 0 for a local server", variable)
 	}
 
-	micros := quota.Micros(math.Round(price * 1e6))
 	if price > 0 && price < 0.001 {
-		problem := fmt.Errorf("%s looks like the price of one token: set it to the price of a million tokens", variable)
-		if micros == 0 {
-			return 0, problem // The model would be free.
-		}
-		log.Print("warning: ", problem)
+		log.Printf("warning: %s looks like the price of one token, so the budget will limit nothing: set it to the price of a million tokens", variable)
 	}
-	return micros, nil
+	return quota.Micros(math.Round(price * 1e6)), nil
 }

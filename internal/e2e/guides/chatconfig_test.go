@@ -21,21 +21,20 @@ import (
 
 func TestChatDoesNotStartWithAnInvalidVariable(t *testing.T) {
 	for env, want := range map[string]string{
-		"OPENAI_MODEL=other":                                  "set OPENAI_INPUT_PRICE",
-		"OPENAI_INPUT_PRICE=1":                                "set OPENAI_OUTPUT_PRICE",
-		"OPENAI_INPUT_PRICE=0,5 OPENAI_OUTPUT_PRICE=1":        "set OPENAI_INPUT_PRICE",
-		"OPENAI_INPUT_PRICE=1 OPENAI_OUTPUT_PRICE=-1":         "set OPENAI_OUTPUT_PRICE",
-		"OPENAI_INPUT_PRICE=NaN OPENAI_OUTPUT_PRICE=1":        "set OPENAI_INPUT_PRICE",
-		"OPENAI_INPUT_PRICE=Inf OPENAI_OUTPUT_PRICE=1":        "set OPENAI_INPUT_PRICE",
-		"OPENAI_INPUT_PRICE=0.00000025 OPENAI_OUTPUT_PRICE=1": "OPENAI_INPUT_PRICE looks like the price of one token",
-		`OPENAI_API_KEY="secret"`:                             "remove the quotes from OPENAI_API_KEY",
-		`REDIS_ADDR='redis://:secret@localhost:0'`:            "remove the quotes from REDIS_ADDR",
-		"OPENAI_BASE_URL=localhost:0/v1":                      "set OPENAI_BASE_URL",
-		"REDIS_ADDR=default:secret@localhost:0":               "set REDIS_ADDR",
-		"REDIS_ADDR=localhost:0,password=secret":              "set REDIS_ADDR",
-		"REDIS_ADDR=redis://:secret%@localhost:0":             "set REDIS_ADDR",
-		"REDIS_ADDR=redis://:0/secret@localhost:0":            "set REDIS_ADDR",
-		"REDIS_ADDR=redis://:0#secret@localhost:0":            "set REDIS_ADDR",
+		"OPENAI_MODEL=other":                           "set OPENAI_INPUT_PRICE",
+		"OPENAI_INPUT_PRICE=1":                         "set OPENAI_OUTPUT_PRICE",
+		"OPENAI_INPUT_PRICE=0,5 OPENAI_OUTPUT_PRICE=1": "set OPENAI_INPUT_PRICE",
+		"OPENAI_INPUT_PRICE=1 OPENAI_OUTPUT_PRICE=-1":  "set OPENAI_OUTPUT_PRICE",
+		"OPENAI_INPUT_PRICE=NaN OPENAI_OUTPUT_PRICE=1": "set OPENAI_INPUT_PRICE",
+		"OPENAI_INPUT_PRICE=Inf OPENAI_OUTPUT_PRICE=1": "set OPENAI_INPUT_PRICE",
+		`OPENAI_BASE_URL= OPENAI_API_KEY="secret"`:     "remove the quotes from OPENAI_API_KEY",
+		`REDIS_ADDR='redis://:secret@localhost:0'`:     "remove the quotes from REDIS_ADDR",
+		"OPENAI_BASE_URL=localhost:0/v1":               "set OPENAI_BASE_URL",
+		"REDIS_ADDR=default:secret@localhost:0":        "set REDIS_ADDR",
+		"REDIS_ADDR=localhost:0,password=secret":       "set REDIS_ADDR",
+		"REDIS_ADDR=redis://:secret%@localhost:0":      "set REDIS_ADDR",
+		"REDIS_ADDR=redis://:0/secret@localhost:0":     "set REDIS_ADDR",
+		"REDIS_ADDR=redis://:0#secret@localhost:0":     "set REDIS_ADDR",
 	} {
 		t.Run(env, func(t *testing.T) {
 			cmd := exec.Command(buildExample(t, "chat"))
@@ -50,9 +49,10 @@ func TestChatDoesNotStartWithAnInvalidVariable(t *testing.T) {
 	}
 }
 
-func TestChatWarnsAboutATinyPrice(t *testing.T) {
-	_, p := startChatPod(t, "OPENAI_INPUT_PRICE=1", "OPENAI_OUTPUT_PRICE=0.00001")
-	assert.Contains(t, p.Output(), "OPENAI_OUTPUT_PRICE looks like the price of one token")
+func TestChatWarnsAboutValuesThatCanStillWork(t *testing.T) {
+	_, p := startChatPod(t, "OPENAI_INPUT_PRICE=1", "OPENAI_OUTPUT_PRICE=0.00000025", `OPENAI_API_KEY="none"`)
+	assert.Contains(t, p.Output(), "warning: OPENAI_OUTPUT_PRICE looks like the price of one token")
+	assert.Contains(t, p.Output(), "warning: remove the quotes from OPENAI_API_KEY")
 }
 
 func TestChatTrimsItsVariables(t *testing.T) {
