@@ -112,13 +112,15 @@ func (s *Scanner) Scan(p []byte, v Visitor) {
 			n = s.readName(p)
 		case wantValue:
 			if p[0] == '"' { // the most frequent value
-				s.state, s.scalar = inString, scalar{kind: String, start: s.offset}
+				s.state = inString
+				s.scalar = scalar{kind: String, start: s.offset}
 			} else {
 				s.readStructure(p[0])
 			}
 		default:
 			s.readStructure(p[0])
 		}
+
 		s.offset += int64(n)
 		p = p[n:]
 	}
@@ -130,6 +132,7 @@ func (s *Scanner) End() error {
 	if s.state == inNumber && len(s.open) == 0 {
 		s.endNumber(s.offset)
 	}
+
 	var err error
 	switch {
 	case s.state == failed:
@@ -137,13 +140,17 @@ func (s *Scanner) End() error {
 	case s.state != wantValue || len(s.open) > 0:
 		err = ErrTruncated
 	}
-	if (s.state == inString || s.state == inEscape || s.state == inUnicode) && !s.scalar.isName {
+
+	inQuotes := s.state == inString || s.state == inEscape || s.state == inUnicode
+	if inQuotes && !s.scalar.isName {
 		s.emitScalar(s.offset)
 	}
 	for len(s.open) > 0 {
 		s.pop(s.offset)
 	}
-	s.state, s.offset = wantValue, 0
+
+	s.state = wantValue
+	s.offset = 0
 	return err
 }
 
@@ -158,6 +165,7 @@ func (s *Scanner) readName(p []byte) int {
 		s.readStructure(p[0])
 		return 1
 	}
+
 	s.path = append(s.path[:s.parent().pathLen+1], p[1:end]...)
 	s.state = wantValue
 	return end + 2
@@ -167,12 +175,14 @@ func (s *Scanner) readName(p []byte) int {
 func (s *Scanner) readStructure(c byte) {
 	switch {
 	case c == ' ', c == '\n', c == '\r', c == '\t':
+		// Skip whitespace.
 	case c == '}' && s.canClose(Object, wantName), c == ']' && s.canClose(Array, wantValue):
 		s.pop(s.offset + 1)
 	case s.state == wantValue:
 		s.beginValue(c)
 	case s.state == wantName && c == '"':
-		s.state, s.scalar = inString, scalar{isName: true}
+		s.state = inString
+		s.scalar = scalar{isName: true}
 	case s.state == wantComma && c == ',' && s.parent().kind == Object:
 		s.state = wantName
 	case s.state == wantComma && c == ',', s.state == wantColon && c == ':':
@@ -190,15 +200,23 @@ func (s *Scanner) beginValue(c byte) {
 	case '[':
 		s.push(Array, wantValue)
 	case 'n':
-		s.state, s.scalar.kind, s.scalar.rest = inLiteral, Null, "ull"
+		s.beginLiteral(Null, "ull")
 	case 't':
-		s.state, s.scalar.kind, s.scalar.rest = inLiteral, True, "rue"
+		s.beginLiteral(True, "rue")
 	case 'f':
-		s.state, s.scalar.kind, s.scalar.rest = inLiteral, False, "alse"
+		s.beginLiteral(False, "alse")
 	default:
-		s.state, s.scalar.kind = inNumber, Number
+		s.state = inNumber
+		s.scalar.kind = Number
 		s.readNumber([]byte{c})
 	}
+}
+
+// beginLiteral handles the first letter of null, true or false. rest holds the other letters.
+func (s *Scanner) beginLiteral(kind Kind, rest string) {
+	s.state = inLiteral
+	s.scalar.kind = kind
+	s.scalar.rest = rest
 }
 
 func (s *Scanner) parent() *container { return &s.open[len(s.open)-1] }
@@ -217,8 +235,10 @@ func (s *Scanner) push(kind Kind, next state) {
 		s.state = failed
 		return
 	}
+
 	if s.open == nil {
-		s.open, s.path = make([]container, 0, 8), make([]byte, 0, 64)
+		s.open = make([]container, 0, 8)
+		s.path = make([]byte, 0, 64)
 	}
 	s.open = append(s.open, container{kind: kind, pathLen: len(s.path), start: s.offset})
 	s.path = append(s.path, ".#"...) // in an object, each name replaces the "#"
@@ -227,7 +247,8 @@ func (s *Scanner) push(kind Kind, next state) {
 
 func (s *Scanner) pop(end int64) {
 	c := *s.parent()
-	s.open, s.path = s.open[:len(s.open)-1], s.path[:c.pathLen]
+	s.open = s.open[:len(s.open)-1]
+	s.path = s.path[:c.pathLen]
 	s.emit(c.kind, nil, c.children, c.start, end)
 }
 
@@ -244,14 +265,22 @@ func (s *Scanner) endName() {
 
 func (s *Scanner) emit(kind Kind, text []byte, length, start, end int64) {
 	v := &s.value
-	v.Kind, v.Text, v.Len, v.Start, v.End = kind, text, length, start, end
-	v.Path, v.Name, v.Depth = s.path, nil, len(s.open)
+	v.Kind = kind
+	v.Text = text
+	v.Len = length
+	v.Start, v.End = start, end
+	v.Path = s.path
+	v.Name = nil
+	v.Depth = len(s.open)
+
 	s.state = wantValue
 	if v.Depth > 0 {
 		parent := s.parent()
 		parent.children++
-		s.state, v.Name = wantComma, s.path[parent.pathLen+1:]
+		s.state = wantComma
+		v.Name = s.path[parent.pathLen+1:]
 	}
+
 	s.visitor.Visit(v)
 }
 
@@ -317,7 +346,9 @@ func (s *Scanner) readEscape(c byte) {
 		s.appendText([]byte{decoded[i]})
 		s.state = inString
 	case c == 'u':
-		s.state, s.scalar.code, s.scalar.digits = inUnicode, 0, 0
+		s.state = inUnicode
+		s.scalar.code = 0
+		s.scalar.digits = 0
 	default:
 		s.state = failed
 	}
