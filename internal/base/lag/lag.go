@@ -57,7 +57,8 @@ func (b *budget) next(now time.Time) time.Duration {
 	case step > 0:
 		b.left -= step
 	case now.Sub(b.due) > minStep:
-		step, b.overtime = readTime, true
+		step = readTime
+		b.overtime = true
 	default:
 		return 0
 	}
@@ -67,7 +68,8 @@ func (b *budget) next(now time.Time) time.Duration {
 
 // record notes that the current step has ended now.
 func (b *budget) record(now time.Time) {
-	b.ends, b.lag = append(b.ends, now), b.lag+max(now.Sub(b.due), 0)
+	b.ends = append(b.ends, now)
+	b.lag += max(now.Sub(b.due), 0)
 }
 
 // measure returns the facts of the completed steps.
@@ -153,17 +155,20 @@ func (t *Timer) endStep() {
 	// The scheduler prefers the goroutine of a timer. A goroutine whose reply has arrived waits
 	// behind all others, so the measurement must wait there too.
 	runtime.Gosched()
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := time.Now()
 	if !t.running || now.Before(t.budget.due) { // the step belongs to an earlier wait
 		return
 	}
+
 	t.budget.record(now)
 	if step := t.budget.next(now); step > 0 {
 		t.timer.Reset(step)
 		return
 	}
+
 	t.running = false
 	if t.budget.measure(time.Time{}).Overloaded() {
 		t.expired(ErrOverloaded)
