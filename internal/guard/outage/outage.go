@@ -90,11 +90,14 @@ func (t *Tracker) NewWait() *Wait {
 func (t *Tracker) recordFailure(stage Stage) time.Duration {
 	now := time.Now()
 	t.failed.Store(&now)
+
 	current := span{now, now}
 	if old := t.outages[stage].Load(); old != nil {
 		// If the failures stopped before the requests gave up, the store had returned.
-		gaveUp, gap := old.last.Sub(old.first) >= t.Limit, now.Sub(old.last)
-		if gap <= Aftermath+maxCallTime || (gaveUp && gap <= forgetAfter) {
+		gaveUp := old.last.Sub(old.first) >= t.Limit
+		gap := now.Sub(old.last)
+		sameOutage := gap <= Aftermath+maxCallTime || (gaveUp && gap <= forgetAfter)
+		if sameOutage {
 			current.first = old.first
 		}
 	}
@@ -119,25 +122,35 @@ func (w *Wait) Again(ctx context.Context, stage Stage, err error) bool {
 	if w == nil || ctx.Err() != nil {
 		return false
 	}
+
 	t := w.tracker
 	if end := w.repeat.Load(); end != nil {
 		(*end)()
 	}
+
 	if !errors.Is(err, lock.ErrUnavailable) {
 		if t.outages[stage].Load() != nil {
 			t.outages[stage].Store(nil)
 		}
-		return errors.Is(err, lock.ErrBusy) && !base.Is[*lock.SameError](err) && w.AfterContention(ctx)
+		contended := errors.Is(err, lock.ErrBusy) && !base.Is[*lock.SameError](err)
+		if !contended {
+			return false
+		}
+		return w.AfterContention(ctx)
 	}
+
 	limit := t.Limit
-	if t.recordFailure(stage) > t.Limit {
-		limit = 0
+	outageAge := t.recordFailure(stage)
+	if outageAge > t.Limit {
+		limit = 0 // In a long outage, new requests do not start to wait.
 	}
 	left := w.timeLeft(limit)
 	if known, ok := base.As[*lock.UnavailableError](err); ok && known.After > left {
 		return false
 	}
-	if !w.pause(ctx, stage, left) {
+
+	mayRepeat := w.pause(ctx, stage, left)
+	if !mayRepeat {
 		return false
 	}
 	t.failed.Store(base.Ptr(time.Now())) // the request can hold a lock, so the aftermath starts only now
@@ -175,14 +188,17 @@ func (w *Wait) timeLeft(limit time.Duration) time.Duration {
 
 // pause waits until the request may repeat its call, but at most for left.
 func (w *Wait) pause(ctx context.Context, stage Stage, left time.Duration) bool {
-	t, q := w.tracker, &w.tracker.queues[stage]
+	t := w.tracker
 	n := t.waiting.Add(1)
 	defer t.waiting.Add(-1)
 	if left <= 0 || n > maxWaiting {
 		return false
 	}
+
+	q := &t.queues[stage]
 	queued := q.waiting.Add(1)
 	defer q.waiting.Add(-1)
+
 	limited, cancel := context.WithTimeout(ctx, left)
 	defer cancel()
 	base.Sleep(limited, base.Jitter(min(max(minPause, time.Duration(n)*pausePerRequest), Aftermath/2)))
@@ -194,6 +210,7 @@ func (w *Wait) pause(ctx context.Context, stage Stage, left time.Duration) bool 
 		time.AfterFunc(maxRepeatTime, end)
 		w.repeat.Store(&end)
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.resumed = time.Now()
@@ -203,7 +220,9 @@ func (w *Wait) pause(ctx context.Context, stage Stage, left time.Duration) bool 
 // Retry repeats call for as long as w.Again allows, and returns the last result.
 func Retry[T any](ctx context.Context, w *Wait, stage Stage, call func() (T, error)) (T, error) {
 	for {
-		if result, err := call(); !w.Again(ctx, stage, err) {
+		result, err := call()
+		retry := w.Again(ctx, stage, err)
+		if !retry {
 			return result, err
 		}
 	}
