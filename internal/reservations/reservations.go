@@ -154,6 +154,8 @@ func (s *Subject) Adjust(now int64, l Limit, delta int64) {
 	s.holds.advance(now, 0)
 	w := l.window(now)
 	c := s.counts[l.Name].at(w)
+
+	// An adjustment must not remove what running requests have reserved.
 	running := count{start: c.start, startBefore: c.startBefore}
 	for _, h := range s.holds.live {
 		for _, in := range h.counted {
@@ -162,6 +164,7 @@ func (s *Subject) Adjust(now int64, l Limit, delta int64) {
 			}
 		}
 	}
+
 	wanted := c.spent + delta
 	c.spent = min(max(wanted, min(running.spent, c.spent)), maxCount)
 	if length := l.Length.Milliseconds(); length > 0 && wanted < c.spent {
@@ -171,10 +174,12 @@ func (s *Subject) Adjust(now int64, l Limit, delta int64) {
 		before := int64(math.Floor(float64(target)*float64(length)/float64(length-elapsed) + 0.5))
 		c.before = min(c.before, max(before, running.before))
 	}
+
 	if s.counts == nil {
 		s.counts = make(map[string]count)
 	}
-	s.counts[l.Name], s.until = c, max(s.until, l.forgotten(c, w))
+	s.counts[l.Name] = c
+	s.until = max(s.until, l.forgotten(c, w))
 }
 
 // All times in this file are milliseconds since 1970.
@@ -271,12 +276,15 @@ func (l Limit) wait(c count, w window, now, need int64) int64 {
 	if l.Length == 0 {
 		return max(1, w.end(c.start)-now)
 	}
-	length := l.Length.Milliseconds()
-	from, fading, room := c.start, c.before, l.N-need-c.spent
-	if room < 0 {
-		from, fading, room = c.start+length, c.spent, l.N-need
+
+	room := l.N - need - c.spent
+	if room >= 0 { // Only the usage of the previous period must fade.
+		return max(1, c.start+l.fades(c.before, room)-now)
 	}
-	return max(1, from+l.fades(fading, room)-now)
+
+	// The usage of the current period starts to fade when that period ends.
+	periodEnd := c.start + l.Length.Milliseconds()
+	return max(1, periodEnd+l.fades(c.spent, l.N-need)-now)
 }
 
 // reset returns the milliseconds until the usage is 0.

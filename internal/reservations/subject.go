@@ -26,10 +26,13 @@ func (l Limit) need(r Reservation) int64 {
 // Reserve follows the rules of [Store]. If look is true, it reserves nothing.
 func (s *Subject) Reserve(now int64, r Reservation, look bool) Reply {
 	s.holds.advance(now, r.TTL.Milliseconds())
-	made := s.holds.byID[r.ID] != nil
+	isNew := s.holds.byID[r.ID] == nil
 	slots := int64(len(s.holds.live))
+
+	// Find the exceeded limit with the longest wait.
 	reply := Reply{Denied: -1}
-	counts, windows := make([]count, len(r.Limits)), make([]window, len(r.Limits))
+	counts := make([]count, len(r.Limits))
+	windows := make([]window, len(r.Limits))
 	for i, l := range r.Limits {
 		spent := slots
 		if l.Kind != Slots {
@@ -41,7 +44,10 @@ func (s *Subject) Reserve(now int64, r Reservation, look bool) Reply {
 			}
 			spent = l.spent(counts[i], now)
 		}
-		if need := l.need(r); !made && (need > l.N-spent || l.N == 0) {
+
+		need := l.need(r)
+		exceeded := need > l.N-spent || l.N == 0
+		if isNew && exceeded {
 			wait := Unknown
 			switch {
 			case need > l.N, l.N == 0:
@@ -50,11 +56,13 @@ func (s *Subject) Reserve(now int64, r Reservation, look bool) Reply {
 				wait = time.Duration(l.wait(counts[i], windows[i], now, need)) * time.Millisecond
 			}
 			if reply.Denied < 0 || longer(wait, reply.Wait) {
-				reply.Denied, reply.Wait = i, wait
+				reply.Denied = i
+				reply.Wait = wait
 			}
 		}
 	}
-	if !made && reply.Denied < 0 {
+
+	if isNew && reply.Denied < 0 {
 		slots++
 		for i, l := range r.Limits {
 			counts[i].spent += l.need(r)
@@ -63,6 +71,7 @@ func (s *Subject) Reserve(now int64, r Reservation, look bool) Reply {
 			s.reserve(now, r, counts, windows)
 		}
 	}
+
 	for i, l := range r.Limits {
 		st := Standing{Spent: slots}
 		if l.Kind != Slots {
@@ -198,9 +207,12 @@ type holdSet struct {
 
 func (s *holdSet) add(h *hold) {
 	if s.byID == nil {
-		s.byID, s.liveTokens = make(map[string]*hold), make(map[string]int64)
+		s.byID = make(map[string]*hold)
+		s.liveTokens = make(map[string]int64)
 	}
-	s.byID[h.id], s.latest = h, max(s.latest, h.lapses)
+	s.byID[h.id] = h
+	s.latest = max(s.latest, h.lapses)
+
 	if h.lapses <= s.now {
 		heap.Push(&s.lapsed, h)
 		return
@@ -244,12 +256,14 @@ func (s *holdSet) advance(now, ttl int64) {
 			s.add(h)
 		}
 	}
+
 	s.now = now
 	for len(s.live) > 0 && s.live[0].lapses <= now {
 		h := heap.Pop(&s.live).(*hold)
 		s.addLiveTokens(h, -h.tokens)
 		heap.Push(&s.lapsed, h)
 	}
+
 	for len(s.lapsed) > 0 && s.lapsed[0].lapses <= now-Late.Milliseconds() {
 		s.remove(s.lapsed[0])
 	}
@@ -268,7 +282,8 @@ func (q holdQueue) Swap(i, j int) {
 
 func (q *holdQueue) Push(x any) {
 	h := x.(*hold)
-	h.index, *q = len(*q), append(*q, h)
+	h.index = len(*q)
+	*q = append(*q, h)
 }
 
 func (q *holdQueue) Pop() any {
