@@ -69,7 +69,8 @@ func (r *Reader) Write(p []byte) (int, error) {
 		if r.inEndFrame() {
 			r.end = append(r.end, rest[:min(n, maxEndFrame-len(r.end))]...)
 		}
-		rest, r.unread = rest[n:], r.unread-int64(n)
+		rest = rest[n:]
+		r.unread -= int64(n)
 	}
 	return len(p), nil
 }
@@ -78,7 +79,8 @@ func (r *Reader) readPrefix(p []byte) (rest []byte) {
 	n := copy(r.prefix[r.prefixLen:], p)
 	r.prefixLen += n
 	if r.prefixLen == len(r.prefix) {
-		r.prefixLen, r.unread = 0, int64(binary.BigEndian.Uint32(r.prefix[1:]))
+		r.prefixLen = 0
+		r.unread = int64(binary.BigEndian.Uint32(r.prefix[1:]))
 		r.hasMessages = r.hasMessages || !r.inEndFrame()
 	}
 	return p[n:]

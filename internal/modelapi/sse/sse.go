@@ -65,18 +65,21 @@ type Parser struct {
 func (p *Parser) Next(in []byte) Token {
 	afterCR := p.afterCR
 	p.afterCR = false
+
 	switch {
 	case afterCR && in[0] == '\n' && p.inEvent:
 		return Token{Len: 1}
 	case afterCR && in[0] == '\n':
 		return Token{Kind: Tail, Len: 1}
-	case p.state == inName && p.nameLen == 0 && !p.hasData && bytes.HasPrefix(in, []byte(dataPrefix)):
+	case p.atLineStart() && !p.hasData && bytes.HasPrefix(in, []byte(dataPrefix)):
 		// Fast path: the usual line is a single token.
-		p.state, p.nameLen, p.hasData = inData, len(p.name), true
+		p.state = inData
+		p.nameLen = len(p.name)
+		p.hasData = true
 		t := p.readValue(in[len(dataPrefix):min(len(in), maxToken)])
 		t.Len += len(dataPrefix)
 		return t
-	case p.state == inName && p.nameLen == 0 && in[0] == '\n':
+	case p.atLineStart() && in[0] == '\n':
 		// Fast path: the empty line that ends an event.
 		return Token{Kind: p.endLine('\n', true), Len: 1}
 	case p.state == inName:
@@ -85,6 +88,8 @@ func (p *Parser) Next(in []byte) Token {
 		return p.readValue(in[:min(len(in), maxToken)])
 	}
 }
+
+func (p *Parser) atLineStart() bool { return p.state == inName && p.nameLen == 0 }
 
 // InEvent reports whether the input so far stops inside an event.
 func (p *Parser) InEvent() bool {
@@ -103,7 +108,8 @@ func (p *Parser) readName(in []byte) Token {
 		p.name[p.nameLen] = c
 		p.nameLen++
 		if !p.started && string(p.name[:p.nameLen]) == byteOrderMark {
-			p.started, p.nameLen = true, 0
+			p.started = true
+			p.nameLen = 0
 		}
 	}
 	return Token{Len: len(in)}
@@ -117,7 +123,8 @@ func (p *Parser) endName(c byte, consumed int) Token {
 		if p.hasData {
 			t.Data = newline
 		}
-		p.state, p.hasData = beforeData, true
+		p.state = beforeData
+		p.hasData = true
 	case string(p.name[:p.nameLen]) == "event":
 		p.state = inEventName
 	case p.nameLen == 0 && !p.inEvent:
@@ -125,6 +132,7 @@ func (p *Parser) endName(c byte, consumed int) Token {
 	default:
 		p.state = inIgnored
 	}
+
 	if c != ':' {
 		t.Kind = p.endLine(c, p.nameLen == 0)
 	}
@@ -136,15 +144,18 @@ func (p *Parser) readValue(in []byte) Token {
 	if i := bytes.IndexByte(value, '\r'); i >= 0 {
 		value = value[:i]
 	}
+
 	t := Token{Len: len(value)}
 	switch p.state {
 	case beforeData:
-		p.state, t.Data = inData, bytes.TrimPrefix(value, []byte(" "))
+		p.state = inData
+		t.Data = bytes.TrimPrefix(value, []byte(" "))
 	case inData:
 		t.Data = value
 	case inEventName:
 		t.Name = value
 	}
+
 	if t.Len < len(in) {
 		t.Kind = p.endLine(in[t.Len], p.state == inComment)
 		t.Len++
@@ -153,8 +164,12 @@ func (p *Parser) readValue(in []byte) Token {
 }
 
 func (p *Parser) endLine(c byte, endsEvent bool) Kind {
-	p.state, p.nameLen, p.started = inName, 0, true
-	p.afterCR, p.inEvent = c == '\r', !endsEvent
+	p.state = inName
+	p.nameLen = 0
+	p.started = true
+	p.afterCR = c == '\r'
+	p.inEvent = !endsEvent
+
 	if !endsEvent {
 		return Part
 	}
@@ -209,7 +224,12 @@ func (s *Splitter) Split(in []byte) iter.Seq[Event] {
 			if t.Kind != End {
 				continue
 			}
-			if e := s.take(); (s.KeepEmptyLines || !e.IsEmptyLine()) && !yield(e) {
+
+			e := s.take()
+			if !s.KeepEmptyLines && e.IsEmptyLine() {
+				continue
+			}
+			if !yield(e) {
 				return
 			}
 		}
@@ -224,7 +244,9 @@ func (s *Splitter) take() Event {
 	if !s.started {
 		e = bytes.TrimPrefix(e, []byte(byteOrderMark))
 	}
-	s.pending, s.started = e[:0], true
+
+	s.pending = e[:0]
+	s.started = true
 	return e
 }
 
