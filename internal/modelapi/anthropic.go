@@ -85,7 +85,8 @@ func (it *iterations) collect(name []byte, v value) {
 			s.Details[CacheWrite1h] = u.details[CacheWrite1h].n
 			it.named = addShare(it.named, s)
 		}
-		it.current, it.model = usage{}, ""
+		it.current = usage{}
+		it.model = ""
 	default:
 		it.current.readAnthropic(name[len("."):], v)
 	}
@@ -158,22 +159,27 @@ func (e *anthropicEvent) apply(env *envelope, p *progress) bool {
 	isMessage := e.hasBlocks || e.usage.input.reported || e.usage.output.reported
 	switch eventType := env.eventType; {
 	case string(eventType) == "message" && isMessage && !env.streamed:
+		// A whole body only adds its output and its usage.
 	case string(eventType) == "message_start" && isMessage:
 		p.beginResponse()
 	case string(eventType) == "message_delta" && isMessage:
-		p.paused, p.usageEnded = true, true
+		p.paused = true
+		p.sawFinalUsage = true
 	case string(eventType) == "content_block_start":
 		p.beginPart(e.canBeLast)
 	case string(eventType) == "content_block_stop":
 		p.endPart()
 	case bytes.HasPrefix(eventType, []byte("content_block_")):
+		// A delta only adds its output.
 	case string(eventType) == "message_stop":
-		p.done = true
+		p.sawEndMarker = true
 		return false
 	default:
 		return false
 	}
+
 	p.addOutput(e.output)
+
 	if e.iterations != nil {
 		e.usage = e.iterations.total(&e.usage)
 		if e.iterations.named != nil {

@@ -58,6 +58,7 @@ func (m *meter) measure(scanned *jsonscan.Value) value {
 	if missing := scanned.Depth + 1 - len(m.open); missing > 0 {
 		m.open = append(m.open, make([]members, max(missing, 8))...)
 	}
+
 	v := value{Value: scanned}
 	var children members
 	switch v.Kind {
@@ -66,11 +67,13 @@ func (m *meter) measure(scanned *jsonscan.Value) value {
 	case jsonscan.Number:
 		v.content.tokens = 1
 	case jsonscan.Array, jsonscan.Object:
-		children, m.open[v.Depth] = m.open[v.Depth], members{}
+		children = m.open[v.Depth]
+		m.open[v.Depth] = members{}
 		v.content = children.content
 	default:
 		return v
 	}
+
 	if v.Depth > 0 {
 		m.open[v.Depth-1].add(v, children)
 	}

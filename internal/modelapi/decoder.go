@@ -27,12 +27,14 @@ type envelope struct {
 func (e *envelope) collect(v value) {
 	switch string(v.Path) {
 	case "":
-		e.members, e.text = v.Len, v.content.bytes
+		e.members = v.Len
+		e.text = v.content.bytes
 	case ".type":
 		e.eventType = append(e.eventType[:0], v.Text...)
 		e.errorParts++
 	case ".error":
-		e.errorObject, e.errorText = v.isObject(), v.hasText()
+		e.errorObject = v.isObject()
+		e.errorText = v.hasText()
 		e.errorParts++
 	case ".request_id", ".user_id":
 		e.errorParts++
@@ -45,18 +47,24 @@ func (e *envelope) collect(v value) {
 	}
 }
 
+// hasOnlyErrorParts reports whether every member of the event can belong to an error of a model API.
+func (e *envelope) hasOnlyErrorParts() bool { return e.errorParts == e.members }
+
 // collectUnknown looks for the text of an event whose member names are unknown.
 func (e *envelope) collectUnknown(v value) {
-	if v.Kind != jsonscan.String || v.Len <= e.longest {
-		return
+	if v.Kind == jsonscan.String && v.Len > e.longest && !isMetadata(v.Name) {
+		e.longest = v.Len
 	}
-	switch string(v.Name) {
+}
+
+// isMetadata reports whether a member with this name usually holds no output.
+func isMetadata(name []byte) bool {
+	switch string(name) {
 	case "type", "event", "role", "model", "time", "timestamp", "created_at":
-	default:
-		if !bytes.EqualFold(v.Name[max(len(v.Name)-2, 0):], []byte("id")) {
-			e.longest = v.Len
-		}
+		return true
 	}
+	suffix := name[max(len(name)-2, 0):]
+	return bytes.EqualFold(suffix, []byte("id"))
 }
 
 // unknownOutput estimates the output in an event of an unknown API. A long string under an
@@ -90,14 +98,22 @@ type decoder struct {
 // newDecoder returns a decoder for a response of api, which can be nil.
 func newDecoder(api *API) (d decoder) {
 	if api != nil {
-		d.api, d.known, d.readers = api, true, []eventReader{api.newReader()}
+		d.setAPI(api, api.newReader())
 		return d
 	}
+
 	d.readers = make([]eventReader, len(apis))
 	for i, api := range apis {
 		d.readers[i] = api.newReader()
 	}
 	return d
+}
+
+// setAPI makes reader the only reader of the remaining events.
+func (d *decoder) setAPI(api *API, reader eventReader) {
+	d.api = api
+	d.known = true
+	d.readers = []eventReader{reader}
 }
 
 // likelyAPI also uses evidence that is too weak to decide about a charge.
@@ -117,6 +133,7 @@ func (d *decoder) Visit(scanned *jsonscan.Value) {
 	if v.Depth == 0 {
 		return // No reader needs the event as a whole.
 	}
+
 	if string(v.Path) == ".model" {
 		d.readModel(v)
 	}
@@ -130,25 +147,32 @@ func (d *decoder) Visit(scanned *jsonscan.Value) {
 
 // applyEvent interprets the values that were collected since the previous event.
 func (d *decoder) applyEvent(streamed bool) {
-	d.envelope.streamed, d.endsInUsage = streamed, false
+	e := &d.envelope
+	e.streamed = streamed
+	d.endsInUsage = false
+
 	if d.api != nil {
-		d.readers[0].apply(&d.envelope, &d.progress)
-	} else if !d.recognise() {
-		d.applyUnknown()
+		d.readers[0].apply(e, &d.progress)
+	} else {
+		d.offerToReaders()
 	}
+
 	if streamed {
 		d.failed = d.failed || d.isError()
 	} else {
 		d.failed = d.failed || d.isErrorBody()
 	}
-	if d.events == 0 {
-		e := &d.envelope
-		d.startsWithError = d.failed || e.namedError || (e.errorText && e.errorParts == e.members)
+
+	isFirst := d.events == 0
+	if isFirst {
+		onlyErrorText := e.errorText && e.hasOnlyErrorParts()
+		d.startsWithError = d.failed || e.namedError || onlyErrorText
 	}
-	d.isCount = d.events == 0 && d.envelope.hasCount
-	d.isOperation = d.events == 0 && d.envelope.hasResource
+	d.isCount = isFirst && e.hasCount
+	d.isOperation = isFirst && e.hasResource
+
 	d.events++
-	d.noteMessage(d.envelope.keepAlive || isKeepAlive(d.envelope.eventType))
+	d.noteMessage(e.keepAlive || isKeepAlive(e.eventType))
 	d.resetEvent()
 }
 
@@ -167,21 +191,26 @@ func isKeepAlive(word []byte) bool {
 	return false
 }
 
-func (d *decoder) recognise() bool {
+// offerToReaders applies an event while the API is unknown. The first reader that recognises the
+// event determines the API.
+func (d *decoder) offerToReaders() {
 	for i, reader := range d.readers {
-		if reader.apply(&d.envelope, &d.progress) {
-			d.api, d.known, d.readers = apis[i], true, []eventReader{reader}
-			return true
+		recognised := reader.apply(&d.envelope, &d.progress)
+		if recognised {
+			d.setAPI(apis[i], reader)
+			return
 		}
 	}
-	return false
+	d.applyUnknown()
 }
 
 func (d *decoder) applyUnknown() {
 	e := &d.envelope
 	d.onlyStart = d.events == 0 && string(e.eventType) == "start"
 	d.endsInError = e.namedError
-	if !d.endsInError && !d.isError() && !d.endsInUsage && !d.embedding {
+
+	isError := d.endsInError || d.isError()
+	if !isError && !d.endsInUsage && !d.embedding {
 		d.unknown.add(e.unknownOutput())
 	}
 }
@@ -189,11 +218,9 @@ func (d *decoder) applyUnknown() {
 // applyDone handles the event [DONE]. Gateways append it to the streams of other APIs too, where
 // it proves nothing.
 func (d *decoder) applyDone() {
-	d.done = d.done || d.endsWithDone()
+	d.sawEndMarker = d.sawEndMarker || d.endsWithDone()
 	d.noteMessage(false)
 }
-
-func (d *decoder) endsWithDone() bool { return d.api == nil || d.api.endsWithDone }
 
 // isError reports whether the current event means that the stream has failed. The rule for an
 // unknown stream is narrower, because its errors can concern a single item of the work.
@@ -203,6 +230,7 @@ func (d *decoder) isError() bool {
 	if d.api != nil {
 		return e.errorObject || e.errorText || typed || e.namedError
 	}
+
 	onlyText := e.errorText && e.members == 1
 	firstWithCode := typed && e.hasCode && d.events == 0
 	return e.errorObject || onlyText || firstWithCode
@@ -213,7 +241,8 @@ func (d *decoder) isError() bool {
 func (d *decoder) isErrorBody() bool {
 	e := &d.envelope
 	emptyAnswer := d.api != nil && !d.hasOutput()
-	return e.errorObject && d.events == 0 && (e.errorParts == e.members || emptyAnswer)
+	nothingElse := e.hasOnlyErrorParts() || emptyAnswer
+	return e.errorObject && d.events == 0 && nothingElse
 }
 
 func (d *decoder) resetEvent() {
@@ -221,40 +250,4 @@ func (d *decoder) resetEvent() {
 	for _, reader := range d.readers {
 		reader.reset()
 	}
-}
-
-// streamResult describes a stream. truncated reports that the stream stopped inside an event.
-func (d *decoder) streamResult(truncated bool) Result {
-	if d.api == nil {
-		d.failed = d.failed || d.endsInError
-		r := d.result(!d.failed && !truncated, d.done || d.usage.isWhole())
-		r.endless = !d.done
-		return r
-	}
-	choicesFinished := (d.done || d.canEnd) && d.allFinished()
-	finished := choicesFinished || (d.done && d.endsInUsage) // Some providers send no finish_reason.
-	r := d.result(!d.failed && !truncated && finished, d.done || finished || d.usageEnded)
-	r.Ending = !d.failed && (finished || d.paused)
-	return r
-}
-
-func (d *decoder) result(complete, final bool) Result {
-	endsWithDone := d.endsWithDone()
-	r := Result{
-		Known: d.known, Complete: complete, Failed: d.failed, Pending: d.background && !d.done && !d.failed,
-		Done: d.done && endsWithDone, Model: string(d.model),
-		api: d.api, id: d.id, final: final, tally: d.tally,
-	}
-	if endsWithDone {
-		r.Answered = d.done && !d.failed
-	} else {
-		r.Answered = complete && !d.awaitsTool
-	}
-	if d.api == nil && !r.HasOutput() {
-		r.tally.answer = d.unknown
-		r.tally.outdated = r.HasOutput() && !d.usage.coversOutput(&d.usage)
-	}
-	providerFailed := d.startsWithError || (d.failed && !d.cancelled)
-	r.Rejected = providerFailed && !r.HasOutput() && !d.hasUnsized && !r.HasUsage()
-	return r
 }

@@ -39,11 +39,14 @@ func formatOf(status int, h http.Header, outerEncoding []string) (f Format) {
 	case http.StatusSwitchingProtocols, http.StatusNoContent, http.StatusPartialContent, http.StatusNotModified:
 		return Format{}
 	}
+
 	encoding := headerValues(h, "Content-Encoding")
 	if n := len(outerEncoding); n <= len(encoding) && slices.Equal(encoding[:n], outerEncoding) {
 		encoding = encoding[n:]
 	}
-	f.Framing, f.Compressed = framingOf(h), slices.ContainsFunc(encoding, compresses)
+
+	f.Framing = framingOf(h)
+	f.Compressed = slices.ContainsFunc(encoding, compresses)
 	if f.Framing == Events && status == http.StatusOK {
 		f.API = declaredAPI(h)
 	}
@@ -69,7 +72,9 @@ func framingOf(h http.Header) Framing {
 	if values := headerValues(h, "Content-Type"); len(values) > 0 {
 		mediaType, _, _ = strings.Cut(values[len(values)-1], ";")
 	}
-	switch mediaType = strings.ToLower(strings.TrimSpace(mediaType)); {
+	mediaType = strings.ToLower(strings.TrimSpace(mediaType))
+
+	switch {
 	case mediaType == "text/event-stream":
 		return Events
 	case mediaType == "", mediaType == "text/plain":
@@ -93,7 +98,8 @@ func (f Format) sniff(h http.Header, start []byte) Format {
 	case startsWith("\x1f\x8b"): // gzip, which the handler and outer middleware can both have declared
 		f.Compressed = true
 	case f.Framing == Text && (startsWith("data:") || startsWith("event:") || framingOf(h) == Events):
-		f.Framing, f.Undeclared = Events, true
+		f.Framing = Events
+		f.Undeclared = true
 	}
 	return f
 }

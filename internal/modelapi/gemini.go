@@ -34,7 +34,8 @@ func (q *requestReader) collectGemini(v value) {
 		q.hasInput = true
 		q.prompt.add(v.content)
 	case ".instances.#.content":
-		q.hasInput, q.embeds = true, true
+		q.hasInput = true
+		q.embeds = true
 		q.prompt.add(v.content)
 	case ".cachedContent", ".cached_content":
 		q.readStoredInput(v)
@@ -71,6 +72,7 @@ func (e *geminiEvent) collect(v value, h *hints) {
 	switch string(v.Path) {
 	case ".modelVersion":
 		h.readModel(v)
+
 	case ".candidates.#.content.parts.#.functionCall":
 		h.awaitsTool = true
 	case ".candidates.#.content.parts.#.text":
@@ -84,7 +86,8 @@ func (e *geminiEvent) collect(v value, h *hints) {
 		number, _ := v.count() // clients can ask for enums as numbers
 		e.candidates.current.finished = number > 0 || (v.hasText() && !v.is("FINISH_REASON_UNSPECIFIED"))
 	case ".candidates.#":
-		v.content, e.answer = e.answer, content{}
+		v.content = e.answer
+		e.answer = content{}
 		e.candidates.endChoice(v)
 	case ".candidates.#.content.parts.#.thought":
 		e.isThought = v.Kind == jsonscan.True
@@ -95,6 +98,7 @@ func (e *geminiEvent) collect(v value, h *hints) {
 			e.answer.add(v.content)
 		}
 		e.isThought = false
+
 	case ".embedding.values", ".embeddings.#.values", ".predictions.#.embeddings.values":
 		e.embedding = true
 	case ".predictions.#.embeddings.statistics.token_count":
@@ -102,9 +106,12 @@ func (e *geminiEvent) collect(v value, h *hints) {
 		tokens.read(v)
 		e.usage.input.add(tokens)
 		e.embedding = true
+
 	case ".promptFeedback.blockReason":
 		number, _ := v.count()
-		e.recognised, e.blocked = true, number > 0 || v.hasText()
+		e.recognised = true
+		e.blocked = number > 0 || v.hasText()
+
 	case ".usageMetadata.promptTokenCount": // includes cached tokens
 		e.usage.input.read(v)
 	case ".usageMetadata.cachedContentTokenCount":
@@ -135,11 +142,12 @@ func (e *geminiEvent) apply(_ *envelope, p *progress) bool {
 	if e.recognised {
 		p.addChoices(&e.candidates)
 		p.addThoughts(e.thoughts)
-		p.canEnd = e.blocked || len(p.finished) > 0 // the stream has no end marker
+		p.endMarkerOptional = e.blocked || len(p.choiceFinished) > 0 // the stream has no end marker
 		p.paused = p.awaitsTool
 	}
 	if e.embedding {
-		p.known, p.embedding = true, true
+		p.known = true
+		p.embedding = true
 	}
 	p.report(&e.usage)
 	return e.recognised

@@ -77,7 +77,8 @@ func (o *streamOptions) collect(v value) {
 		} else if !o.hasMember {
 			o.insert(v, member)
 		}
-		o.present, o.hasMember = true, false
+		o.present = true
+		o.hasMember = false
 	case "":
 		if !o.present {
 			o.insert(v, `"stream_options":{`+member+"}")

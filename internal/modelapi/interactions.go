@@ -90,9 +90,11 @@ func (e *interactionEvent) collect(v value, h *hints) {
 	case ".index":
 		e.hasIndex = true
 	case ".step.type", ".steps.#.type":
-		e.isThought, e.isAnswer = v.is("thought"), v.is("model_output") || v.is("function_call")
+		e.isThought = v.is("thought")
+		e.isAnswer = v.is("model_output") || v.is("function_call")
 	case ".delta.type":
-		e.isThought, e.deltaHasType = v.is("thought_summary"), true
+		e.isThought = v.is("thought_summary")
+		e.deltaHasType = true
 	case ".delta", ".step", ".steps.#":
 		if e.isThought {
 			e.thoughts.add(v.content)
@@ -112,6 +114,7 @@ func (e *interactionEvent) collectUsage(v value) {
 	if !ok {
 		name, _ = cutPath(v.Path, ".metadata.total_usage.")
 	}
+
 	switch u := &e.usage; string(name) {
 	case "total_input_tokens": // includes cached tokens
 		u.input.read(v)
@@ -143,8 +146,10 @@ func (e *interactionEvent) apply(env *envelope, p *progress) bool {
 	if p.api != Interactions && !e.identifies(env) {
 		return false
 	}
+
 	p.addOutput(e.answer)
 	p.addThoughts(e.thoughts)
+
 	switch string(e.eventType) {
 	case "interaction.created":
 		p.beginResponse()
@@ -156,10 +161,11 @@ func (e *interactionEvent) apply(env *envelope, p *progress) bool {
 	case "step.stop":
 		p.endPart()
 	case "interaction.completed":
-		p.done = true
+		p.sawEndMarker = true
 		e.end(p)
 		return true
 	}
+
 	if env.streamed {
 		p.reportSoFar(&e.usage)
 	} else {
@@ -176,7 +182,8 @@ func (e *interactionEvent) end(p *progress) {
 	case "failed":
 		p.failed = true
 	case "cancelled":
-		p.failed, p.cancelled = true, true
+		p.failed = true
+		p.cancelled = true
 	case "queued", "in_progress":
 		p.background = true
 	}

@@ -34,16 +34,22 @@ func (b *jsonBody) Visit(v *jsonscan.Value) {
 	if b.foreign {
 		return
 	}
-	d := &b.decoder
+
+	// Each element of a top-level array is one event.
 	if path, ok := bytes.CutPrefix(v.Path, []byte(".#")); ok {
-		b.isArray, b.element = true, *v
+		b.isArray = true
+		b.element = *v
 		v = &b.element
-		v.Path, v.Depth = path, v.Depth-1
+		v.Path = path
+		v.Depth--
 	}
+
+	d := &b.decoder
 	d.Visit(v)
 	if v.Depth > 0 {
 		return
 	}
+
 	d.applyEvent(b.isArray)
 	if b.isArray {
 		b.foreign = d.api != Gemini && (d.api != nil || !d.known)
@@ -61,9 +67,12 @@ func (b *jsonBody) end() Result {
 	case !d.known && d.isDocument:
 		return Result{Complete: true, Failed: d.failed, Rejected: d.startsWithError, IsCount: d.isCount, IsOperation: d.isOperation}
 	case !d.known:
-		return d.result(true, false)
+		return d.result(ending{complete: true})
 	case b.isArray, d.api == Ollama:
 		return d.streamResult(err != nil)
 	}
-	return d.result(!d.failed && !errors.Is(err, jsonscan.ErrTruncated), err == nil)
+	return d.result(ending{
+		complete:   !d.failed && !errors.Is(err, jsonscan.ErrTruncated),
+		usageFinal: err == nil,
+	})
 }

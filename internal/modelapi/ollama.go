@@ -41,7 +41,8 @@ func (e *ollamaEvent) collect(v value, h *hints) {
 	case ".model":
 		e.hasModel = true
 	case ".done":
-		e.hasDone, e.done = true, v.Kind == jsonscan.True
+		e.hasDone = true
+		e.done = v.Kind == jsonscan.True
 	case ".message":
 		e.hasAnswer = e.hasAnswer || v.isObject()
 		e.output.add(v.content)
@@ -64,13 +65,15 @@ func (e *ollamaEvent) apply(env *envelope, p *progress) bool {
 		p.failed = p.failed || (p.api == Ollama && env.errorText)
 		return false
 	}
-	if p.done { // The API has no start event.
+
+	if p.sawEndMarker { // The API has no start event.
 		p.beginResponse()
 	}
 	p.addOutput(e.output)
 	p.paused = p.awaitsTool
 	p.report(&e.usage)
+
 	p.embedding = !e.hasDone // Embeddings have no member "done".
-	p.done = e.done || p.embedding
+	p.sawEndMarker = e.done || p.embedding
 	return true
 }

@@ -60,8 +60,11 @@ func (q *requestReader) collectChat(v value) {
 }
 
 func (q *requestReader) isEmbedding(r *http.Request) bool {
-	return !q.generates && !q.stream &&
-		(q.chat.batchInput || q.embeds || strings.Contains(strings.ToLower(q.model.name), "embed") || HasNoOutput(r))
+	if q.generates || q.stream {
+		return false
+	}
+	hasEmbeddingInput := q.chat.batchInput || q.embeds
+	return hasEmbeddingInput || strings.Contains(strings.ToLower(q.model.name), "embed") || HasNoOutput(r)
 }
 
 // acceptsStreamOptions reports whether the request is for Chat Completions or Completions.
@@ -136,16 +139,25 @@ func (e *chatEvent) apply(env *envelope, p *progress) bool {
 	}
 	if e.recognised {
 		p.addChoices(&e.choices)
-		p.failed, p.paused = p.failed || e.failed, p.paused || e.endsCall
+		p.failed = p.failed || e.failed
+		p.paused = p.paused || e.endsCall
 	}
 	if e.embedding {
-		p.known, p.embedding = true, true
+		p.known = true
+		p.embedding = true
 	}
+
 	e.usage.placeCache()
 	p.report(&e.usage)
 	p.usageOnly = e.noChoices && e.hasUsage
+
+	if p.sawEndMarker {
+		p.continuedAfterDone = true
+		p.sawEndMarker = false
+	}
+
 	// Some providers omit [DONE], so a chunk can be the last event. Another event cannot.
-	p.needsDone, p.done = p.needsDone || p.done, false
-	p.canEnd = !p.needsDone && len(p.finished) > 0 && (e.recognised || e.hasUsage)
+	isChunk := e.recognised || e.hasUsage
+	p.endMarkerOptional = !p.continuedAfterDone && len(p.choiceFinished) > 0 && isChunk
 	return e.recognised
 }

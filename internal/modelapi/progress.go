@@ -4,36 +4,42 @@ package modelapi
 type progress struct {
 	tally
 	hints
-	api         *API
-	id          string // see Result
-	background  bool   // the model continues without the client
-	known       bool
-	failed      bool
-	cancelled   bool           // the failure comes from the caller, and not from the provider
-	hasUnsized  bool           // the model has produced output that the tally cannot estimate, such as audio
-	done        bool           // the API's end marker has arrived
-	needsDone   bool           // the stream continued after [DONE], so it needs another one
-	canEnd      bool           // the stream needs no end marker if every choice has finished
-	finished    map[int64]bool // by the index of the choice
-	usageOnly   bool           // the last event was the chunk that include_usage adds
-	endsInUsage bool           // the last event reported tokens
-	usageEnded  bool           // the event with the final usage has arrived, although the end marker has not
-	inLastPart  bool           // the current part of the output can be the last one
-	paused      bool           // such a part has ended, and no other has started
+	api        *API
+	id         string // see Result
+	background bool   // the model continues without the client
+	known      bool
+	failed     bool
+	cancelled  bool // the failure comes from the caller, and not from the provider
+	hasUnsized bool // the model has produced output that the tally cannot estimate, such as audio
+
+	// The signs of the response's end. ending.go interprets them.
+	sawEndMarker       bool           // the API's end marker has arrived, such as [DONE] or message_stop
+	continuedAfterDone bool           // the stream continued after [DONE], so it needs another one
+	endMarkerOptional  bool           // the stream needs no end marker if every choice has finished
+	choiceFinished     map[int64]bool // whether a choice has a finish reason, by its index
+	usageOnly          bool           // the last event was the chunk that include_usage adds
+	endsInUsage        bool           // the last event reported tokens
+	sawFinalUsage      bool           // the event with the final usage has arrived, although the end marker has not
+	inLastPart         bool           // the current part of the output can be the last one
+	paused             bool           // such a part has ended, and no other has started
 }
 
 // addOutput adds a piece of the answer. Call it before report for the same event.
 func (p *progress) addOutput(c content) {
 	if c != (content{}) {
 		p.answer.add(c)
-		p.outdated, p.paused = true, false
+		p.outdated = true
+		p.paused = false
 	}
 }
 
 func (p *progress) addThoughts(c content) { p.thoughts.add(c) }
 
 // beginPart handles the start of a block or a step. canBeLast is false for a thought, for example.
-func (p *progress) beginPart(canBeLast bool) { p.inLastPart, p.paused = canBeLast, false }
+func (p *progress) beginPart(canBeLast bool) {
+	p.inLastPart = canBeLast
+	p.paused = false
+}
 
 func (p *progress) endPart() { p.paused = p.inLastPart }
 
@@ -58,38 +64,46 @@ func (p *progress) reportSoFar(u *usage) {
 // beginResponse handles a start event. A handler that runs tools can relay several responses
 // in one stream, and each of them reports its own usage. The previous response can be broken.
 func (p *progress) beginResponse() {
-	if !p.done && !p.hasOutput() {
+	if !p.sawEndMarker && !p.hasOutput() {
 		return
 	}
-	missing := p.earlierMissing.or(p.missing(p.done))
-	p.tally = tally{earlier: p.sum(0, p.done), earlierNamed: p.allNamed(), earlierMissing: missing}
-	p.done, p.paused, p.usageEnded = false, false, false
+
+	missing := p.earlierMissing.or(p.missing(p.sawEndMarker))
+	p.tally = tally{earlier: p.sum(0, p.sawEndMarker), earlierNamed: p.allNamed(), earlierMissing: missing}
+
+	p.sawEndMarker = false
+	p.paused = false
+	p.sawFinalUsage = false
 }
 
 // addChoices is like addOutput for an API that has no start event.
 func (p *progress) addChoices(c *choices) {
-	if p.finished == nil {
-		p.finished = make(map[int64]bool)
+	if p.choiceFinished == nil {
+		p.choiceFinished = make(map[int64]bool)
 	}
+
 	for _, choice := range c.ended {
-		finished, seen := p.finished[choice.index]
+		wasFinished, seen := p.choiceFinished[choice.index]
 		switch {
 		case choice.index >= maxChoices:
-		case finished && !p.outdated && choice.output != (content{}):
+			// The choice is not tracked, but its output counts.
+		case wasFinished && !p.outdated && choice.output != (content{}):
 			// Another call has started, and its usage will replace the current one.
-			p.earlierMissing.Input, p.earlierMissing.Output = true, true
-		case choice.finished && !finished:
-			p.finished[choice.index] = true
+			p.earlierMissing.Input = true
+			p.earlierMissing.Output = true
+		case choice.finished && !wasFinished:
+			p.choiceFinished[choice.index] = true
 			p.outdated = p.answer.pieces > 0 // A running total can lack the hidden thoughts.
 		case !seen:
-			p.finished[choice.index] = false
+			p.choiceFinished[choice.index] = false
 		}
 		p.addOutput(choice.output)
 	}
 }
 
-func (p *progress) allFinished() bool {
-	for _, finished := range p.finished {
+// allChoicesFinished reports whether no choice lacks its finish reason. It is true for an API without choices.
+func (p *progress) allChoicesFinished() bool {
+	for _, finished := range p.choiceFinished {
 		if !finished {
 			return false
 		}

@@ -36,7 +36,9 @@ func (r *Relay) Write(p []byte) (int, error) {
 			r.forward()
 		}
 	}
-	if r.forward(); r.err != nil {
+
+	r.forward()
+	if r.err != nil {
 		return 0, r.err
 	}
 	return len(p), nil
@@ -71,5 +73,6 @@ func (r *Relay) forward() {
 	if r.err == nil {
 		_, r.err = r.dst.Write(r.buf[:r.ready])
 	}
-	r.buf, r.ready = append(r.buf[:0], r.buf[r.ready:]...), 0
+	r.buf = append(r.buf[:0], r.buf[r.ready:]...)
+	r.ready = 0
 }

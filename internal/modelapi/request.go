@@ -45,10 +45,13 @@ func ScanRequest(r *http.Request, body io.Reader) (Request, bool) {
 	q := requestReader{answers: 1}
 	_, err := io.Copy(&q, body)
 	syntaxErr := q.scanner.End()
+
+	isOneDocument := syntaxErr == nil && err == nil && q.documents == 1
 	hasPrompt := q.generates || q.hasInput
-	if syntaxErr != nil || err != nil || q.documents != 1 || !hasPrompt {
+	if !isOneDocument || !hasPrompt {
 		return Request{model: q.model, HasPrompt: hasPrompt}, false
 	}
+
 	answers := saturatingProduct(q.answers, max(q.chat.prompts, 1))
 	request := Request{
 		Prompt:      max(q.prompt.estimate(), 1),
@@ -60,7 +63,9 @@ func ScanRequest(r *http.Request, body io.Reader) (Request, bool) {
 		StoredInput: q.storedInput,
 		Background:  q.background,
 	}
-	if encoded := r != nil && r.Header.Get("Content-Encoding") != ""; q.stream && !encoded && q.acceptsStreamOptions(r) {
+
+	encoded := r != nil && r.Header.Get("Content-Encoding") != ""
+	if q.stream && !encoded && q.acceptsStreamOptions(r) {
 		request.edits = q.chat.options.edits
 	}
 	return request, true
@@ -116,7 +121,8 @@ func (q *requestReader) Visit(scanned *jsonscan.Value) {
 
 func (q *requestReader) readMaxOutput(v value) {
 	if n, ok := v.count(); ok {
-		q.maxOutput, q.limited = max(q.maxOutput, n), true
+		q.maxOutput = max(q.maxOutput, n)
+		q.limited = true
 	}
 }
 

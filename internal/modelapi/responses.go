@@ -79,7 +79,8 @@ func (e *responsesEvent) collect(v value, h *hints) {
 	case ".sequence_number", ".output_index":
 		e.numbered = true
 	case ".status", ".response.status":
-		e.failed, e.running = v.is("failed"), v.is("queued") || v.is("in_progress")
+		e.failed = v.is("failed")
+		e.running = v.is("queued") || v.is("in_progress")
 	case ".output", ".delta":
 		e.output = v.content
 	case ".id", ".response.id":
@@ -102,29 +103,39 @@ func (e *responsesEvent) apply(env *envelope, p *progress) bool {
 	if e.isResponse && !env.streamed {
 		p.addOutput(e.output)
 		p.report(&e.usage)
-		p.id, p.failed, p.background = string(e.id), e.failed, e.running
+		p.id = string(e.id)
+		p.failed = e.failed
+		p.background = e.running
 		return true
 	}
+
 	name, ok := bytes.CutPrefix(env.eventType, []byte("response."))
 	if !ok {
 		return false
 	}
+
 	recognised := true
 	switch string(name) {
 	case "created":
 		p.beginResponse()
-		p.id, p.background = string(e.id), e.background
+		p.id = string(e.id)
+		p.background = e.background
 	case "completed", "incomplete", "done": // incomplete: a token limit or filter ended the answer
-		p.done, p.failed = true, p.failed || e.failed
+		p.sawEndMarker = true
+		p.failed = p.failed || e.failed
 	case "failed":
-		p.done, p.failed = true, true
+		p.sawEndMarker = true
+		p.failed = true
 	case "queued", "in_progress":
+		// These events identify the API, but have no output.
 	case "output_item.added":
 		p.paused = false
 	case "output_item.done":
-		p.paused, p.hasUnsized = !e.interim, p.hasUnsized || p.awaitsTool
+		p.paused = !e.interim
+		p.hasUnsized = p.hasUnsized || p.awaitsTool
 	case "output_text.done", "refusal.done", "function_call_arguments.done", "custom_tool_call_input.done":
-		recognised, p.paused = e.numbered, true
+		recognised = e.numbered
+		p.paused = true
 	case "audio.delta", "output_audio.delta", "image_generation_call.partial_image":
 		p.hasUnsized = true
 	case "output_text.delta", "function_call_arguments.delta", "reasoning_summary_text.delta":
@@ -135,6 +146,7 @@ func (e *responsesEvent) apply(env *envelope, p *progress) bool {
 			p.addOutput(e.output)
 		}
 	}
+
 	p.known = true
 	p.report(&e.usage)
 	return recognised

@@ -8,7 +8,7 @@ import (
 	"github.com/reqlock/reqlock/internal/modelapi/rpcstatus"
 )
 
-// A Result describes a response that has ended.
+// A Result describes a response that has ended. ending.go compares Complete, NearEnd, Done and Answered.
 type Result struct {
 	// Status is the HTTP status. For an RPC, it corresponds to the outcome of the call.
 	Status int
@@ -23,9 +23,9 @@ type Result struct {
 	Failed bool
 	// Rejected reports that the provider has sent an error, and neither output nor usage.
 	Rejected bool
-	// Ending reports that a stream has sent a whole answer, so that probably only the usage and the
+	// NearEnd reports that a stream has sent a whole answer, so that probably only the usage and the
 	// end marker follow.
-	Ending bool
+	NearEnd bool
 	// Pending reports that the model continues to work in the background.
 	Pending bool
 	// Done reports that a stream has ended with a marker after which clients stop reading.
@@ -39,22 +39,23 @@ type Result struct {
 	// Model is the model that the response names, or "".
 	Model string
 
-	api     *API
-	id      string // ID under which the provider stores the response
-	final   bool   // no later usage is missing
-	endless bool   // the stream has no end marker, so its usage can be a running total
-	tally   tally
+	api          *API
+	id           string // ID under which the provider stores the response
+	usageFinal   bool   // no later usage is missing
+	usageMayGrow bool   // the stream has no end marker, so its usage can be a running total
+	tally        tally
 }
 
 // Usage returns the tokens that the response used. If the response did not report its final
 // usage, Usage estimates the missing part. prompt is the estimate for the input. The value is
 // meaningful only if the response is Known or [Result.HasOutput].
-func (r Result) Usage(prompt int64) Usage { return r.tally.sum(prompt, r.final).Usage }
+func (r Result) Usage(prompt int64) Usage { return r.tally.sum(prompt, r.usageFinal).Usage }
 
 // Missing returns the parts of [Result.Usage] that are estimates. interrupted reports that the
 // response was not read to its end.
 func (r Result) Missing(interrupted bool) Missing {
-	final := r.final && !r.Pending && !(interrupted && r.endless)
+	onlyRunningTotal := interrupted && r.usageMayGrow
+	final := r.usageFinal && !r.Pending && !onlyRunningTotal
 	return r.tally.missing(final).or(r.tally.earlierMissing)
 }
 
@@ -63,7 +64,7 @@ func (r Result) IsEmbedding() bool { return r.tally.embedding }
 
 // Shares divides [Result.Usage] by model. The first share belongs to the model named requested.
 func (r Result) Shares(prompt int64, requested string) []Share {
-	shares := []Share{r.tally.sum(prompt, r.final)}
+	shares := []Share{r.tally.sum(prompt, r.usageFinal)}
 	for _, s := range r.tally.allNamed() {
 		if s.Model != requested {
 			shares[0].add(s, -1)
@@ -123,7 +124,9 @@ func newBodyReader(f Format) bodyReader {
 
 // endBody returns the result of reader, which can be nil. h includes the trailers.
 func endBody(reader bodyReader, status int, h http.Header, hasBody bool) Result {
-	result, hasAnswer := Result{Complete: true}, hasBody && status < http.StatusBadRequest
+	result := Result{Complete: true}
+	hasAnswer := hasBody && status < http.StatusBadRequest
+
 	switch reader := reader.(type) {
 	case *Stream:
 		empty := status == http.StatusOK && reader.isEmpty()
@@ -133,8 +136,11 @@ func endBody(reader bodyReader, status int, h http.Header, hasBody bool) Result 
 	case *jsonBody:
 		result = reader.end()
 	case *rpcstatus.Reader:
-		status, hasAnswer = cmp.Or(reader.Status(h), status), hasAnswer && reader.HasMessages()
+		status = cmp.Or(reader.Status(h), status)
+		hasAnswer = hasAnswer && reader.HasMessages()
 	}
-	result.Status, result.HasAnswer = status, hasAnswer
+
+	result.Status = status
+	result.HasAnswer = hasAnswer
 	return result
 }

@@ -36,10 +36,13 @@ const maxUnidentified = 16
 // identify is like Write, but stops when more events will not change the API. It reports whether
 // it has stopped.
 func (s *Stream) identify(p []byte) bool {
-	for d := &s.decoder; d.api == nil && d.events < maxUnidentified; p = p[s.next(p).Len:] {
+	d := &s.decoder
+	for d.api == nil && d.events < maxUnidentified {
 		if len(p) == 0 {
 			return false
 		}
+		token := s.next(p)
+		p = p[token.Len:]
 	}
 	return true
 }
@@ -53,9 +56,10 @@ func (s *Stream) End() Result {
 	if !s.parser.InEvent() {
 		return d.streamResult(false)
 	}
+
 	isObject := s.inObject()
 	valid := s.endEvent()
-	expectsJSON := isObject || (d.api != nil && !d.done)
+	expectsJSON := isObject || (d.api != nil && !d.sawEndMarker)
 	return d.streamResult(expectsJSON && !valid)
 }
 
@@ -84,14 +88,23 @@ func (s *Stream) inObject() bool { return s.headLen > 0 && s.head[0] == '{' }
 // endEvent applies the current event and reports whether it was a JSON object or [DONE].
 func (s *Stream) endEvent() bool {
 	d := &s.decoder
-	head, isObject, size := s.head[:s.headLen], s.inObject(), s.dataLen
+	head := s.head[:s.headLen]
+	isObject := s.inObject()
+	size := s.dataLen
 	name := bytes.TrimSpace(s.name[:s.nameLen])
-	namedError, keepAlive := string(name) == "error", isKeepAlive(name)
+	namedError := string(name) == "error"
+	keepAlive := isKeepAlive(name)
+
 	s.hasEvents = s.hasEvents || size > 0 || s.nameLen > 0
-	s.headLen, s.dataLen, s.nameLen, d.usageOnly = 0, 0, 0, false
+	s.headLen = 0
+	s.dataLen = 0
+	s.nameLen = 0
+	d.usageOnly = false
+
 	valid := isObject && s.scanner.End() == nil
 	switch {
 	case valid:
+		// The decoder has already collected the members.
 	case len(head) == 0 && !namedError:
 		d.noteMessage(keepAlive || len(name) == 0)
 		return false
@@ -103,7 +116,9 @@ func (s *Stream) endEvent() bool {
 		d.envelope.text = size
 		keepAlive = keepAlive || (len(name) == 0 && isKeepAlive(head))
 	}
-	d.envelope.namedError, d.envelope.keepAlive = namedError, keepAlive
+
+	d.envelope.namedError = namedError
+	d.envelope.keepAlive = keepAlive
 	d.applyEvent(true)
 	return valid
 }

@@ -70,6 +70,7 @@ func (t *tally) missing(final bool) (m Missing) {
 	default:
 		m.Input = true
 	}
+
 	countsOutput := u.output.reported || u.total.reported || t.embedding
 	m.Output = !final || t.outdated || !countsOutput
 	m.Cache = !final && !u.cacheRead.reported && !u.cacheIsExtra
@@ -78,8 +79,11 @@ func (t *tally) missing(final bool) (m Missing) {
 
 // sum implements [Result.Usage].
 func (t *tally) sum(prompt int64, final bool) Share {
-	u, missing := &t.usage, t.missing(final)
-	total, input, output := u.totalTokens(), u.inputTokens(), u.outputTokens()
+	u := &t.usage
+	missing := t.missing(final)
+	total := u.totalTokens()
+	input := u.inputTokens()
+	output := u.outputTokens()
 	likelyOutput := max(u.reasoning.n, t.thoughts.estimate()) + max(u.output.n, t.answer.estimate())
 
 	ranNoModel := total == 0 && !missing.Output && !t.embedding

@@ -70,7 +70,10 @@ func (t *Tap) Wrap(w http.ResponseWriter, mode Mode) http.ResponseWriter {
 	if t.out != nil {
 		t.out.RemoveHooks()
 	}
-	t.ResponseWriter, t.out, t.mode = w, new(respwriter.Writer), max(t.mode, mode)
+
+	t.ResponseWriter = w
+	t.out = new(respwriter.Writer)
+	t.mode = max(t.mode, mode)
 	t.outerEncoding = w.Header()["Content-Encoding"]
 	return t.out.Wrap(w, t)
 }
@@ -133,14 +136,20 @@ func (t *Tap) End() Result {
 	}
 	t.ended = true
 	t.out.RemoveHooks()
-	if t.commit(http.StatusOK); !t.hasBody {
+
+	t.commit(http.StatusOK)
+	if !t.hasBody {
 		t.chooseReader()
 	}
+
 	t.result = endBody(t.reader, t.status, t.Header(), t.hasBody)
-	t.result.Complete = t.result.Complete && !(t.fromModel && t.result.Failed)
+	if t.fromModel && t.result.Failed {
+		t.result.Complete = false
+	}
 	if t.bare != nil && !t.result.HasAnswer {
 		t.result.Rejected = t.bare.end().Rejected
 	}
+
 	t.release()
 	return t.result
 }
@@ -153,9 +162,11 @@ func (t *Tap) WriteHeader(status int) {
 }
 
 func (t *Tap) Write(p []byte) (int, error) {
-	if t.commit(http.StatusOK); !t.hasBody && len(p) > 0 {
+	t.commit(http.StatusOK)
+	if !t.hasBody && len(p) > 0 {
 		t.startBody(p)
 	}
+
 	if t.bare != nil {
 		_, _ = t.bare.Write(p)
 	}
@@ -170,10 +181,12 @@ func (t *Tap) WriteString(s string) (n int, err error) {
 	for !t.ignoresRest() {
 		t.scratch = append(t.scratch[:0], s[n:min(n+maxHeld, len(s))]...)
 		written, err := t.Write(t.scratch)
-		if n += written; err != nil || n == len(s) {
+		n += written
+		if err != nil || n == len(s) {
 			return n, err
 		}
 	}
+
 	written, err := t.Passthrough.WriteString(s[n:])
 	return n + written, err
 }
@@ -191,8 +204,12 @@ func (t *Tap) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	t.release()
 	conn, rw, err := t.Passthrough.Hijack()
 	if err == nil {
-		t.status, t.hasBody = cmp.Or(t.status, http.StatusSwitchingProtocols), true
-		t.format, t.reader, t.stream, t.relay = Format{}, nil, nil, nil
+		t.status = cmp.Or(t.status, http.StatusSwitchingProtocols)
+		t.hasBody = true
+		t.format = Format{}
+		t.reader = nil
+		t.stream = nil
+		t.relay = nil
 	}
 	return conn, rw, err
 }
@@ -203,7 +220,9 @@ func (t *Tap) commit(status int) {
 	if t.status != 0 {
 		return
 	}
-	t.status, t.format = status, formatOf(status, t.Header(), t.outerEncoding)
+	t.format = formatOf(status, t.Header(), t.outerEncoding)
+	t.status = status
+
 	if t.mode == HideUsage && t.format.AcceptsEvents() {
 		t.Header().Del("Content-Length")
 	}
@@ -213,19 +232,35 @@ func (t *Tap) commit(status int) {
 }
 
 func (t *Tap) startBody(start []byte) {
-	t.hasBody, t.format = true, t.format.sniff(t.Header(), start)
+	t.format = t.format.sniff(t.Header(), start)
+	t.hasBody = true
 	if t.mode >= ReadAll && t.format.Framing == Events && start[0] == '{' {
 		t.bare = newJSONBody(true) // Some servers send an error in place of the events.
 	}
-	if t.chooseReader(); t.relay != nil && !t.out.Written() {
+
+	t.chooseReader()
+	if t.relay != nil && !t.out.Written() {
 		t.Passthrough.WriteHeader(t.status) // The relay can hold the first bytes back.
 	}
 }
 
+// reads reports whether a Tap in mode m reads a body with the framing f.
+func (m Mode) reads(f Framing) bool {
+	switch m {
+	case Identify:
+		return f == Events
+	case ReadStreams:
+		return f == Events || f == JSONLines
+	default:
+		return true
+	}
+}
+
 func (t *Tap) chooseReader() {
-	if f := t.format.Framing; t.mode < ReadAll && f != Events && (t.mode == Identify || f != JSONLines) {
+	if !t.mode.reads(t.format.Framing) {
 		return
 	}
+
 	t.reader = newBodyReader(t.format)
 	t.stream, _ = t.reader.(*Stream)
 	if d := t.streamDecoder(); d != nil {
@@ -237,13 +272,19 @@ func (t *Tap) chooseReader() {
 }
 
 func (t *Tap) read(p []byte) {
-	switch {
-	case t.reader == nil:
-	case t.mode != Identify:
+	if t.reader == nil {
+		return
+	}
+	if t.mode != Identify {
 		_, _ = t.reader.Write(p)
-	case t.stream.identify(p):
+		return
+	}
+
+	formatIsFinal := t.stream.identify(p)
+	if formatIsFinal {
 		t.format = t.Format()
-		t.reader, t.stream = nil, nil
+		t.reader = nil
+		t.stream = nil
 	}
 }
 
@@ -284,5 +325,5 @@ func (t *Tap) atFinalEvent() bool {
 	if d == nil {
 		return false
 	}
-	return d.done || d.failed || (d.canEnd && d.allFinished())
+	return d.sawEndMarker || d.failed || (d.endMarkerOptional && d.allChoicesFinished())
 }

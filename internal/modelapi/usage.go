@@ -150,7 +150,8 @@ type detailList struct {
 
 func (l *detailList) selectIf(matches bool, d Detail) {
 	if matches {
-		l.selected, l.detail = true, d
+		l.selected = true
+		l.detail = d
 	}
 }
 
@@ -192,10 +193,13 @@ func (u *usage) readOpenAI(name []byte, v value) {
 // placeCache decides whether the input from readOpenAI excludes the cached tokens.
 func (u *usage) placeCache() {
 	cached := u.cachedTokens()
+	if cached == 0 {
+		return
+	}
+
 	separate := u.input.n + cached + u.output.n
 	var isExtra bool
 	switch {
-	case cached == 0:
 	case cached > u.input.n:
 		isExtra = u.anthropicCache || u.total.n >= separate
 	case u.total.n > 0:
@@ -240,11 +244,13 @@ func (u *usage) update(later *usage) {
 		*u = *later
 		return
 	}
+
 	if later.input.n > 0 {
 		u.cacheIsExtra = later.cacheIsExtra
 	} else if later.cachedTokens() > u.input.n {
 		u.cacheIsExtra = later.cacheIsExtra || u.cacheIsExtra
 	}
+
 	u.input.update(later.input)
 	u.cacheRead.update(later.cacheRead)
 	u.cacheWrite.update(later.cacheWrite)
@@ -255,6 +261,7 @@ func (u *usage) update(later *usage) {
 	for i := range u.details {
 		u.details[i].update(later.details[i])
 	}
+
 	if u.total.reported { // it may cover only one of the events
 		u.total.n = max(u.total.n, u.inputTokens()+u.outputTokens())
 	}

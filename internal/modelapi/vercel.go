@@ -75,9 +75,11 @@ func (e *vercelEvent) apply(env *envelope, p *progress) bool {
 	if p.api != Vercel && !e.identifies(env) {
 		return false
 	}
+
 	switch string(env.eventType) {
 	case "start", "start-step":
-		p.done, p.paused = false, false
+		p.sawEndMarker = false
+		p.paused = false
 	case "text-end":
 		p.paused = true
 	case "text-delta", "reasoning-delta":
@@ -91,10 +93,13 @@ func (e *vercelEvent) apply(env *envelope, p *progress) bool {
 		}
 		p.paused = true
 	case "finish":
-		p.done, p.failed = true, p.failed || e.failed
+		p.sawEndMarker = true
+		p.failed = p.failed || e.failed
 	case "abort":
-		p.failed, p.cancelled = true, true
+		p.failed = true
+		p.cancelled = true
 	}
+
 	e.usage.placeCache()
 	if e.usage.cachedTokens() > e.usage.input.n { // Version 5 passes on Anthropic's counts, which exclude the cache.
 		e.usage.addCacheToInput()

@@ -68,27 +68,32 @@ func (c *call) awaitUsage() {
 		return
 	}
 	defer c.reading.Unlock()
-	if ending, exact := c.peek(); !ending || exact {
+
+	nearEnd, exact := c.peek()
+	if !nearEnd || exact {
 		return
 	}
+
 	c.closed.Store(true)
 	timer := time.AfterFunc(drainTime, func() { _ = c.closeSource() })
 	buffer := make([]byte, 4<<10)
-	for ending := true; ending; ending, _ = c.peek() {
+	for nearEnd {
 		_, _ = c.read(buffer) // peek sees the error
+		nearEnd, _ = c.peek()
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.overdue = !timer.Stop()
 }
 
 // peek reports whether only the end of the response is left to read, and whether its usage is known.
-func (c *call) peek() (ending, exact bool) {
+func (c *call) peek() (nearEnd, exact bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	stream := c.tap.Peek()
-	ending = c.readErr == nil && (stream.Ending || c.tap.Format().Framing == modelapi.JSON)
-	return ending, outcome{response: stream}.isExact()
+	nearEnd = c.readErr == nil && (stream.NearEnd || c.tap.Format().Framing == modelapi.JSON)
+	return nearEnd, outcome{response: stream}.isExact()
 }
 
 func (b *callBody) end() {
