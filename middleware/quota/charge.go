@@ -121,6 +121,7 @@ func (r *Reservation) callFor(share modelapi.Share, answeredBy string) (Call, Pr
 	if share.Model == "" {
 		return c, r.plan.price
 	}
+
 	own, err := r.budget.priceOf(share.Model)
 	if err == nil {
 		return c, own
@@ -132,57 +133,119 @@ func (r *Reservation) callFor(share modelapi.Share, answeredBy string) (Call, Pr
 }
 
 // chargeResponse sets the charge for the response that the client has received, and reports a
-// charge that can be wrong. cause is the argument of Settle.
+// charge that can be wrong. The calls from Reservation.Add and Transport are charged in addition.
+// cause is nil if the handler has finished its response.
 func (s *spending) chargeResponse(response modelapi.Result, cause error) {
-	r, ctx := s.reserved, s.served.Context()
-	ended, counted := r.state()
+	endedByHandler, callsCounted := s.reserved.state()
 	o := outcome{request: s.request, response: response, prompt: s.prompt}
-	o.finished = cause == nil && (response.Complete || (response.Done && !response.Failed))
-	guessed := o.finished && response.Known && !response.HasUsage() && !response.Pending
-	s.charge = bill{}
-	switch {
-	case ended:
-	case s.budget.transport:
-		reads := s.served.Method == http.MethodGet || s.served.Method == http.MethodHead
-		generated := (!reads && !modelapi.IsFree(s.served)) || s.tap.Format().Framing == modelapi.Events
-		if !counted && generated && cause == nil && response.Status < http.StatusMultipleChoices {
-			guard.Report(ctx, noCall, nil)
-		}
-	case response.Stored(s.served), counted && (guessed || !response.Known):
-	case modelapi.CountsTokens(s.served) && !response.Known && (response.IsCount || !response.HasAnswer):
-	case modelapi.PollsOperation(s.served) && !response.Known && (response.IsOperation || !response.HasAnswer):
-	default:
-		s.charge = s.billFor(o, cause)
-		switch {
-		case counted:
-			guard.Report(ctx, countedTwice, nil)
-		case response.Known, !response.HasAnswer, response.Failed && !response.HasOutput():
-			if response.Known || s.charge.tokens > 0 {
-				r.warnIfFarOff(o, noUsage)
-			}
-		case s.tap.Format().Compressed:
-			guard.Report(ctx, compressed, nil)
-		case r.Tokens() > 0 || s.charge.tokens > 0: // Other requests, such as a GET of the history, are free.
-			guard.Report(ctx, unknownFormat, nil)
-		}
+	o.finished = cause == nil && (response.Complete || doneWithoutError(response))
+
+	s.charge = bill{}   // Each early return leaves the response free.
+	if endedByHandler { // The handler has called Settle or Cancel.
+		return
 	}
+	if s.budget.transport { // Transport charges the provider's responses instead.
+		if !callsCounted && s.looksGenerated(response, cause) {
+			guard.Report(s.served.Context(), noCall, nil)
+		}
+		return
+	}
+	if response.Stored(s.served) { // The usage belongs to the earlier call that created the response.
+		return
+	}
+	if callsCounted && coveredByCountedCalls(o) {
+		return
+	}
+	if onlyCountsTokens(s.served, response) || onlyPollsOperation(s.served, response) {
+		return
+	}
+
+	s.charge = s.billFor(o, cause)
+	s.warnAboutCharge(o, callsCounted)
+}
+
+// doneWithoutError reports whether a stream has reached the marker at which clients stop reading,
+// and has not failed.
+func doneWithoutError(response modelapi.Result) bool { return response.Done && !response.Failed }
+
+// looksGenerated reports whether the request has succeeded, and is of a kind that usually needs a model call.
+func (s *spending) looksGenerated(response modelapi.Result, cause error) bool {
+	onlyReads := s.served.Method == http.MethodGet || s.served.Method == http.MethodHead
+	billable := !onlyReads && !modelapi.IsFree(s.served)
+	needsModel := billable || s.tap.Format().Framing == modelapi.Events
+	succeeded := cause == nil && response.Status < http.StatusMultipleChoices
+	return needsModel && succeeded
+}
+
+// coveredByCountedCalls reports whether the response only presents the calls that the handler has
+// added, so that an estimate would charge them twice. A response of a known model API is a further
+// call if it reports usage, was interrupted, or continues in the background.
+func coveredByCountedCalls(o outcome) bool {
+	if !o.response.Known {
+		return true
+	}
+	return o.finished && !o.response.HasUsage() && !o.response.Pending
+}
+
+// onlyCountsTokens reports whether r has asked for the size of a prompt, which runs no model. The
+// response must agree, because the client chooses the path, and a handler can ignore that path.
+func onlyCountsTokens(r *http.Request, response modelapi.Result) bool {
+	countOrNothing := response.IsCount || !response.HasAnswer
+	return modelapi.CountsTokens(r) && !response.Known && countOrNothing
+}
+
+// onlyPollsOperation is like onlyCountsTokens for a request for the state of a long-running operation.
+func onlyPollsOperation(r *http.Request, response modelapi.Result) bool {
+	stateOrNothing := response.IsOperation || !response.HasAnswer
+	return modelapi.PollsOperation(r) && !response.Known && stateOrNothing
 }
 
 // billFor returns the bill for a response that the handler has not counted itself.
 func (s *spending) billFor(o outcome, cause error) bill {
+	ctx := s.served.Context()
 	response := o.response
-	failed := errors.Is(cause, middleware.ErrFailed)
-	rejected := response.Status >= http.StatusBadRequest && !response.HasAnswer
-	used := Usage{Input: s.prompt}
-	switch {
-	case response.Pending, response.Known, response.HasOutput() && !rejected:
-		return s.reserved.priceOutcome(s.served.Context(), o)
-	case cause != nil && !failed && !errors.Is(cause, middleware.ErrNotShared): // cancelled or panicked
-	case failed, rejected:
-		return bill{}
-	case response.Failed && s.isModel: // the response began with an error
-	default:
-		used.Output = s.plan.estimate.Output
+
+	onlyErrorStatus := response.Status >= http.StatusBadRequest && !response.HasAnswer
+	showsOutput := response.HasOutput() && !onlyErrorStatus
+	if response.Pending || response.Known || showsOutput {
+		return s.reserved.priceOutcome(ctx, o)
 	}
-	return s.reserved.priceUsage(s.served.Context(), used)
+
+	// The response has no tokens to count, so the charge depends on how the handler has ended.
+	// After ErrFailed or ErrNotShared, it has returned and outer middleware writes the response.
+	handlerFailed := errors.Is(cause, middleware.ErrFailed)
+	cancelledOrPanicked := cause != nil && !handlerFailed && !errors.Is(cause, middleware.ErrNotShared)
+	promptOnly := Usage{Input: s.prompt}
+	switch {
+	case cancelledOrPanicked: // The provider can have received the prompt.
+		return s.reserved.priceUsage(ctx, promptOnly)
+	case handlerFailed || onlyErrorStatus:
+		return bill{}
+	case response.Failed && s.isModel: // The model's response began with an error.
+		return s.reserved.priceUsage(ctx, promptOnly)
+	default:
+		wholeEstimate := Usage{Input: s.prompt, Output: s.plan.estimate.Output}
+		return s.reserved.priceUsage(ctx, wholeEstimate)
+	}
+}
+
+// warnAboutCharge reports the first reason why s.charge can differ from the provider's bill.
+func (s *spending) warnAboutCharge(o outcome, callsCounted bool) {
+	ctx := s.served.Context()
+	response := o.response
+
+	switch {
+	case callsCounted:
+		guard.Report(ctx, countedTwice, nil)
+	case response.Known:
+		s.reserved.warnIfFarOff(o, noUsage)
+	case !response.HasAnswer || (response.Failed && !response.HasOutput()): // The format is not the problem.
+		if s.charge.tokens > 0 {
+			s.reserved.warnIfFarOff(o, noUsage)
+		}
+	case s.tap.Format().Compressed:
+		guard.Report(ctx, compressed, nil)
+	case s.reserved.Tokens() > 0 || s.charge.tokens > 0: // Other requests, such as a GET of the history, are free.
+		guard.Report(ctx, unknownFormat, nil)
+	}
 }
