@@ -57,20 +57,32 @@ const TTL = 10 * time.Second
 func For(l lock.Locker, scopes []Scope, opts ...Option) (*Budget, error) {
 	b, argumentErr := newBudget(scopes, opts)
 	b.publicScope = slices.IndexFunc(scopes, func(s Scope) bool { return !constkey.Is(s.Subject) })
-	set, err := stores.Open(l)
-	switch {
-	case err != nil:
-	case stores.KindOf(l) == stores.Memory:
-		b.store, b.placement = stores.InMemory(l, newMemory()), stores.Local
-	case set.Reservations == nil:
-		err = stores.Missing(l, "budgets", "redislock, redsynclock or memlock")
-	default:
-		b.store, b.fallback = set.Reservations, newMemory()
-	}
-	if err := errors.Join(argumentErr, err); err != nil {
+
+	storeErr := b.useStoreOf(l)
+	if err := errors.Join(argumentErr, storeErr); err != nil {
 		return nil, fmt.Errorf("quota: For: %w", err)
 	}
 	return b, nil
+}
+
+// useStoreOf makes b count in the store of l.
+func (b *Budget) useStoreOf(l lock.Locker) error {
+	set, err := stores.Open(l)
+	if err != nil {
+		return err
+	}
+
+	switch {
+	case stores.KindOf(l) == stores.Memory:
+		b.store = stores.InMemory(l, newMemory())
+		b.placement = stores.Local
+	case set.Reservations == nil:
+		return stores.Missing(l, "budgets", "redislock, redsynclock or memlock")
+	default:
+		b.store = set.Reservations
+		b.fallback = newMemory()
+	}
+	return nil
 }
 
 // New is like [For] with one [Scope] that has an empty name, but panics if an argument is invalid.
@@ -80,10 +92,13 @@ func New(locks *redislock.Locker, subject keyfuncs.Func, limits func(*http.Reque
 	if err != nil {
 		panic(fmt.Errorf("quota: New: %w", err))
 	}
+
 	if locks != nil {
-		b.store, b.fallback = locks.Reservations().(reservations.ScopedStore), newMemory()
+		b.store = locks.Reservations().(reservations.ScopedStore)
+		b.fallback = newMemory()
 	} else {
-		b.store, b.placement = newMemory(), stores.Local
+		b.store = newMemory()
+		b.placement = stores.Local
 	}
 	return b
 }

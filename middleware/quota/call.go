@@ -93,6 +93,7 @@ func (r *Reservation) reserveCall(ctx context.Context, out *outgoing) (*Reservat
 	r.mu.Lock()
 	r.called = true
 	r.mu.Unlock()
+
 	p := r.plan.forCall()
 	model, unambiguous := out.content.Model(out.Request)
 	if model == "" {
@@ -103,6 +104,7 @@ func (r *Reservation) reserveCall(ctx context.Context, out *outgoing) (*Reservat
 	}
 	p.exemptFreeModel()
 	p.setEstimate(out.estimate(r.budget))
+
 	env := guard.From(r.ctx)
 	reserved, err := r.budget.reserve(&guard.Context{Context: ctx, Env: env}, p, env)
 	if err != nil {
@@ -114,8 +116,10 @@ func (r *Reservation) reserveCall(ctx context.Context, out *outgoing) (*Reservat
 
 // send passes out to base, and arranges for the call to be settled.
 func (c *call) send(base http.RoundTripper, out *outgoing) (*http.Response, error) {
+	keepBody := slices.ContainsFunc(c.payers, func(p payer) bool { return p.owner.budget.keepStreamOptions })
+	bodyChanged := out.askForUsage(keepBody)
 	mode := modelapi.ReadAll
-	if out.askForUsage(slices.ContainsFunc(c.payers, func(p payer) bool { return p.owner.budget.keepStreamOptions })) {
+	if bodyChanged {
 		mode = modelapi.HideUsage
 	}
 	sent := &sentBody{ReadCloser: out.Body}
@@ -136,7 +140,9 @@ func (c *call) send(base http.RoundTripper, out *outgoing) (*http.Response, erro
 	}
 
 	response := *original // net/http refers to original until the body has ended
-	c.source, c.closeSource = original.Body, sync.OnceValue(original.Body.Close)
+	c.source = original.Body
+	c.closeSource = sync.OnceValue(original.Body.Close)
+
 	c.tap.ExpectModel()
 	c.tapped = c.tap.Wrap(&c.passed, mode)
 	c.passed.header = response.Header.Clone()
@@ -145,11 +151,13 @@ func (c *call) send(base http.RoundTripper, out *outgoing) (*http.Response, erro
 		response.ContentLength = -1
 		response.Header.Del("Content-Length")
 	}
+
 	for _, p := range c.payers {
 		p.owner.mu.Lock()
 		*p.owner.open = append(*p.owner.open, c)
 		p.owner.mu.Unlock()
 	}
+
 	body := &callBody{call: c, stopWatching: context.AfterFunc(c.ctx, c.finish)}
 	// A body that is neither closed nor cancelled must not hold its reservations forever.
 	body.cleanup = runtime.AddCleanup(body, func(c *call) { go c.finish() }, c)
@@ -200,14 +208,20 @@ var callWithoutUsage = degrade.Problem{
 // finish charges what the response has shown so far.
 func (c *call) finish() {
 	c.mu.Lock()
-	response, isJSON := c.tap.End(), c.tap.Format().Framing == modelapi.JSON
-	finished := (c.readErr == io.EOF && response.Complete) || (response.Done && !response.Failed) || c.overdue
+	response := c.tap.End()
+	isJSON := c.tap.Format().Framing == modelapi.JSON
+	readToEnd := c.readErr == io.EOF && response.Complete
+	finished := readToEnd || doneWithoutError(response) || c.overdue
 	c.mu.Unlock()
+
 	if response.Rejected {
 		c.cancel()
 		return
 	}
-	unreadable := !response.Known && (finished || (response.HasAnswer && !isJSON))
+
+	// An interrupted JSON body can have ended before the members that identify its API.
+	showsFormat := finished || (response.HasAnswer && !isJSON)
+	unreadable := !response.Known && showsFormat
 	c.charge(outcome{request: c.request, response: response.WithLikelyOutput(), finished: finished}, unreadable)
 }
 

@@ -115,15 +115,16 @@ func (p *plan) publicStandings(rejected bool) (limits []Limit, standings []reser
 		if !p.budget.isPublic(pt.account) {
 			continue
 		}
+
+		excludeRequest := rejected && pt.reply.Denied < 0
 		for i, standing := range pt.reply.Standings {
-			switch {
-			case !rejected, pt.reply.Denied >= 0:
-			case pt.limits[i].kind == reservations.Tokens:
+			if excludeRequest && pt.limits[i].kind == reservations.Tokens {
 				standing.Spent -= pt.amount(p.reserved())
-			default:
+			} else if excludeRequest {
 				standing.Spent--
 			}
-			limits, standings = append(limits, pt.limits[i]), append(standings, standing)
+			limits = append(limits, pt.limits[i])
+			standings = append(standings, standing)
 		}
 	}
 	return limits, standings
@@ -144,12 +145,16 @@ func (p *plan) setDenialHeaders(h http.Header, e *ExceededError) {
 // detail explains the rejection to the client.
 func (p *plan) detail(e *ExceededError) string {
 	l := e.Limit
-	ofUsage, needed := l.kind == reservations.Tokens, p.reserved().under(l)
-	problem, available := "the limit is reached", e.Left
+	ofUsage := l.kind == reservations.Tokens
+	needed := p.reserved().under(l)
+
+	problem := "the limit is reached"
+	available := e.Left
 	need := fmt.Sprintf("the request needs up to %s, with %s left", l.format(needed), l.format(e.Left))
 	switch {
 	case e.RetryAfter == Never:
-		problem, available = "the request exceeds the limit", l.n
+		problem = "the request exceeds the limit"
+		available = l.n
 		need = "it needs up to " + l.format(needed)
 		if !l.money {
 			need += " tokens"
@@ -164,10 +169,12 @@ func (p *plan) detail(e *ExceededError) string {
 	if !p.budget.isPublic(e.Account) {
 		return problem
 	}
+
 	detail := problem + ": " + l.words()
 	if !ofUsage || available == 0 {
 		return detail
 	}
+
 	detail += "; " + need
 	prompt := bill{}.plus(Usage{Input: p.estimate.Input}, p.price).under(l)
 	if prompt < available && prompt < needed {
@@ -191,7 +198,9 @@ func setHeaders(h http.Header, limits []Limit, stands []reservations.Standing) {
 	if len(limits) == 0 {
 		return
 	}
-	policies, lefts := make([]string, len(limits)), make([]string, len(limits))
+
+	policies := make([]string, len(limits))
+	lefts := make([]string, len(limits))
 	tightest := make(map[reservations.Kind]int)
 	for i, l := range limits {
 		policies[i] = l.policy()
@@ -206,6 +215,7 @@ func setHeaders(h http.Header, limits []Limit, stands []reservations.Standing) {
 			tightest[l.kind] = i
 		}
 	}
+
 	h.Set("Ratelimit-Policy", strings.Join(policies, ", "))
 	h.Set("Ratelimit", strings.Join(lefts, ", "))
 	for _, i := range tightest {

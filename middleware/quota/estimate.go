@@ -67,10 +67,12 @@ func (s *spending) estimate(r *http.Request, readBody func() ([]byte, error)) (E
 		}
 		s.form = modelapi.ScanForm(r.Header, bytes.NewReader(form))
 	}
+
 	if late := newLateBody(r); late != nil && s.budget.estimate == nil {
 		s.late = late
 		return Estimate{late.assumed, Unknown}, nil
 	}
+
 	raw, err := s.bodyForEstimate(r, readBody)
 	body := raw
 	if err == nil {
@@ -82,6 +84,7 @@ func (s *spending) estimate(r *http.Request, readBody func() ([]byte, error)) (E
 	if base.Is[*middleware.DeniedError](err) || errors.Is(err, reqbody.ErrFull) || sizeUnknown {
 		return Estimate{}, err // after other errors, the length is the estimate
 	}
+
 	s.request, s.isModel = modelapi.ReadRequest(r, body)
 	switch {
 	case s.budget.estimate != nil:
@@ -104,8 +107,10 @@ func (s *spending) setPrice(r *http.Request, e Estimate) error {
 			model, unambiguous = inForm, ok
 		}
 	}
+
 	err := s.plan.setModel(model, unambiguous)
-	if base.Is[*middleware.DeniedError](err) && model == "" && e == (Estimate{}) && r.ContentLength == 0 { // such as a GET of the history
+	needsNoPrice := model == "" && e == (Estimate{}) && r.ContentLength == 0 // such as a GET of the history
+	if base.Is[*middleware.DeniedError](err) && needsNoPrice {
 		s.unpriced = true
 		return nil
 	}
@@ -123,11 +128,13 @@ func (b *Budget) chosenModel(r *http.Request) string {
 // setModel sets the model and its price. Only a cost limit requires a price.
 func (p *plan) setModel(model string, unambiguous bool) (err error) {
 	short := modelapi.ShortModel(model)
-	if short != model && short != "" && !p.budget.hasPrice(model) && p.budget.hasPrice(short) {
+	hasShortName := short != model && short != ""
+	if hasShortName && !p.budget.hasPrice(model) && p.budget.hasPrice(short) {
 		model = short
 	}
 	p.model = model
 	p.price, err = p.budget.priceOf(model)
+
 	d := middleware.Denial{Reason: middleware.UnknownModel, Err: err}
 	switch {
 	case !p.limitsCost():
@@ -175,8 +182,10 @@ func (s *spending) askForUsage(r *http.Request) (_ *http.Request, bodyChanged bo
 	if !bodyChanged {
 		return r, false
 	}
+
 	r = r.Clone(r.Context())
-	r.Body, r.ContentLength = reqbody.Replace(r.Body, body, length), length
+	r.Body = reqbody.Replace(r.Body, body, length)
+	r.ContentLength = length
 	if r.Header.Get("Content-Length") != "" {
 		r.Header.Set("Content-Length", strconv.FormatInt(length, 10))
 	}

@@ -33,11 +33,14 @@ func (r *Reservation) priceOutcome(ctx context.Context, o outcome) (total bill) 
 	if o.continues() && o.response.Usage(o.prompt).Total() < r.plan.estimate.total() {
 		return r.priceEstimate(ctx, r.plan.estimate)
 	}
+
 	for i, share := range o.response.Shares(o.prompt, r.plan.model) {
 		c, price := r.callFor(share, o.response.Model)
 		c.Estimated = !o.isExact()
-		// WithCharge can correct even an estimate of zero.
-		if c.Usage.total() > 0 || c.Searches > 0 || (c.Estimated && i == 0) {
+
+		hasUsage := c.Usage.total() > 0 || c.Searches > 0
+		correctable := c.Estimated && i == 0 // WithCharge can correct even an estimate of zero.
+		if hasUsage || correctable {
 			total = total.add(r.price(ctx, c, price))
 		}
 	}
@@ -82,18 +85,22 @@ const longPrompt = 4096
 // warnIfFarOff reports an estimate that can be far from the provider's bill. withoutUsage is the
 // problem of a finished answer that lacks a count.
 func (r *Reservation) warnIfFarOff(o outcome, withoutUsage degrade.Problem) {
-	missing, price := o.missing(), r.plan.price
+	missing := o.missing()
+	price := r.plan.price
 	lacksCount := missing.Input || missing.Output
 	hasCachePrice := price.CacheRead != 0 && price.CacheRead != price.Input
+	cacheCanMatter := missing.Cache && !o.finished && hasCachePrice
+
 	switch {
 	case o.continues():
 		r.reporter().ReportInBackground(usageLater, nil)
-	case o.response.IsEmbedding(): // The request shows everything that is billed.
+	case o.response.IsEmbedding():
+		// The estimate needs no warning, because the request shows everything that is billed.
 	case lacksCount && o.finished && o.response.Known:
 		r.reporter().ReportInBackground(withoutUsage, nil)
 	case missing.Input && o.request.StoredInput:
 		r.reporter().ReportInBackground(storedHistory, nil)
-	case missing.Cache && !o.finished && hasCachePrice && o.response.Usage(o.prompt).Input >= longPrompt:
+	case cacheCanMatter && o.response.Usage(o.prompt).Input >= longPrompt:
 		r.reporter().ReportInBackground(cacheUnknown, nil)
 	}
 }

@@ -54,6 +54,7 @@ func (b *Budget) reserveForModel(ctx context.Context, p *plan, model string, e E
 	if err := checkTokens(e.Prompt, max(e.Completion, 0)); err != nil {
 		return nil, err
 	}
+
 	p.model = model
 	p.price, err = b.priceOf(model)
 	switch {
@@ -65,9 +66,11 @@ func (b *Budget) reserveForModel(ctx context.Context, p *plan, model string, e E
 		return nil, err
 	}
 	p.setEstimate(e)
+
 	r, err := b.reserve(ctx, p, guard.Env{})
 	if err == nil {
-		r.isJob, r.ctx = true, context.WithoutCancel(ctx)
+		r.isJob = true
+		r.ctx = context.WithoutCancel(ctx)
 	}
 	return r, err
 }

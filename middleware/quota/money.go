@@ -77,7 +77,8 @@ type bill struct {
 
 // asEstimate returns b with all its calls marked as estimates.
 func (b bill) asEstimate() bill {
-	b.estimatedTokens, b.estimatedMicros = b.tokens, b.cost()
+	b.estimatedTokens = b.tokens
+	b.estimatedMicros = b.cost()
 	return b
 }
 
@@ -109,9 +110,11 @@ func (b *bill) addCost(tokens int64, perMillion Micros) {
 		b.micros = maxN
 		return
 	}
+
 	whole, rest := bits.Div64(high, low, million)
 	rest += b.fraction
-	b.micros, b.fraction = clamp(b.micros+int64(min(whole, maxN)+rest/million)), rest%million
+	b.micros = clamp(b.micros + int64(min(whole, maxN)+rest/million))
+	b.fraction = rest % million
 }
 
 // cost returns the money in micros, rounded up.

@@ -111,12 +111,15 @@ func (r *Reservation) add(model string, u Usage) error {
 		return ErrEnded
 	}
 	cost := r.price(r.ctx, Call{Model: model, Usage: u}, price)
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.ended {
 		return ErrEnded
 	}
-	r.added, r.spent = true, r.spent.add(cost)
+	r.added = true
+	r.spent = r.spent.add(cost)
+
 	if !r.plan.limitsCost() {
 		return nil
 	}
@@ -165,12 +168,16 @@ func (r *Reservation) end(ctx context.Context, charge *bill) error {
 		r.spent = r.spent.add(*charge)
 	}
 	r.timer.Stop()
-	running, spent, cancelled := r.running, r.spent, charge == nil && !r.added && !r.called
+	running := r.running
+	spent := r.spent
+	cancelled := charge == nil && !r.added && !r.called
 	r.mu.Unlock()
+
 	if running != nil {
 		running.cancel()
 		<-running.done
 	}
+
 	detached := context.WithoutCancel(ctx)
 	err := forEach(r.plan.parts, func(p *part) error {
 		if cancelled {
@@ -250,15 +257,15 @@ func (b *Budget) reserve(ctx context.Context, p *plan, env guard.Env) (*Reservat
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
-	id, err := p.try(ctx, b.store)
-	for env.Wait.Again(ctx, outage.Reserve, err) || (errors.Is(err, ErrExceeded) && env.Wait.AfterContention(ctx)) {
-		id, err = p.try(ctx, b.store)
-	}
+
+	id, err := p.tryWithRetries(ctx, b.store, env.Wait)
 	switch {
 	case b.fallback == nil:
+		// The store is in memory, so its result is final.
 	case err == nil, errors.Is(err, ErrExceeded):
 		b.fallback.sweep()
-	case env.RequireRedis, errors.Is(err, reservations.ErrRefused), p.needsStore, p.hasLimit(Limit.isBudget):
+	case env.RequireRedis, errors.Is(err, reservations.ErrRefused), p.forbidsFallback():
+		return nil, err
 	case ctx.Err() != nil:
 		err = context.Cause(ctx)
 	case lag.IsOutage(err):
@@ -271,6 +278,25 @@ func (b *Budget) reserve(ctx context.Context, p *plan, env guard.Env) (*Reservat
 	return newReservation(b, p, id), nil
 }
 
+// forbidsFallback reports whether a calendar limit applies, which one process cannot count alone.
+func (p *plan) forbidsFallback() bool { return p.needsStore || p.hasLimit(Limit.isBudget) }
+
+// tryWithRetries repeats try during an outage, for as long as wait allows.
+func (p *plan) tryWithRetries(ctx context.Context, store reservations.ScopedStore, wait *outage.Wait) (string, error) {
+	for {
+		id, err := p.try(ctx, store)
+
+		retry := wait.Again(ctx, outage.Reserve, err)
+		if !retry && errors.Is(err, ErrExceeded) {
+			// Just after an outage, a command that timed out can still hold the quota.
+			retry = wait.AfterContention(ctx)
+		}
+		if !retry {
+			return id, err
+		}
+	}
+}
+
 // try reserves all parts or none. No script can do that, because accounts can be on different
 // servers. The first account is reserved before the others, so that a request which it rejects
 // never holds shared quota.
@@ -281,14 +307,17 @@ func (p *plan) try(ctx context.Context, store reservations.ScopedStore) (string,
 		pt.reply, pt.err = pt.store.Reserve(ctx, pt.account.Subject, r)
 		return pt.err
 	}
+
 	tried := p.parts
 	if i := slices.IndexFunc(p.parts, func(pt part) bool { return pt.account != p.parts[0].account }); i > 0 {
 		tried = p.parts[:i]
 	}
-	if forEach(tried, reserve) == nil && failure(tried) == nil {
+	storeErr := forEach(tried, reserve)
+	if storeErr == nil && failure(tried) == nil {
 		_ = forEach(p.parts[len(tried):], reserve) // failure reads the errors
 		tried = p.parts
 	}
+
 	err := failure(tried)
 	if err != nil {
 		_ = forEach(tried, func(pt *part) error { // the store repeats a failed Cancel

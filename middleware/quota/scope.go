@@ -171,9 +171,13 @@ func (p *plan) setEstimate(e Estimate) {
 	if e.Completion >= 0 {
 		return
 	}
-	// A guess must not use up a small limit, or it would reject this request and the next ones.
-	prompt, answers := p.reserved(), min(-max(e.Completion, -maxN), maxN/unknownCompletion)
+
+	// A negative Completion is Unknown times the number of answers.
+	prompt := p.reserved()
+	answers := min(-max(e.Completion, -maxN), maxN/unknownCompletion)
 	p.estimate.Output = answers * unknownCompletion
+
+	// A guess must not use up a small limit, or it would reject this request and the next ones.
 	for _, pt := range p.parts {
 		for _, l := range pt.limits {
 			switch room := max(0, l.n-prompt.under(l)) / 4; {
@@ -192,14 +196,18 @@ func (p *part) amount(b bill) int64 { return b.under(p.limits[0]) }
 // prepare selects the counters of p in store, and returns the reservation for them.
 func (p *part) prepare(store reservations.ScopedStore, id string, b bill) reservations.Reservation {
 	p.store = store.In(namespace(p.account, p.limits[0]))
-	now, limits := time.Now(), make([]reservations.Limit, len(p.limits))
+
+	now := time.Now()
+	limits := make([]reservations.Limit, len(p.limits))
 	for i, l := range p.limits {
 		limits[i] = l.stored(now)
-		switch {
-		case l.kind != reservations.Tokens, l.n == 0:
-		case p.rule == needsRoom:
+		if l.kind != reservations.Tokens || l.n == 0 {
+			continue
+		}
+		switch p.rule {
+		case needsRoom:
 			limits[i].N = max(l.n-1, 1) // a store never admits under a limit of 0
-		case p.rule == exempt:
+		case exempt:
 			limits[i].N = reservations.Everything
 		}
 	}

@@ -46,6 +46,7 @@ func (b *Budget) Plan(r *http.Request, body func() ([]byte, error)) (middleware.
 			return nil, err
 		}
 	}
+
 	switch {
 	case b.transport: // also without limits, so that Transport finds a reservation
 		return s.planForTransport(r)
@@ -54,6 +55,7 @@ func (b *Budget) Plan(r *http.Request, body func() ([]byte, error)) (middleware.
 	case !s.plan.limitsUsage():
 		return s, nil
 	}
+
 	estimate, err := s.estimate(r, body)
 	if err != nil {
 		return nil, err
@@ -62,6 +64,7 @@ func (b *Budget) Plan(r *http.Request, body func() ([]byte, error)) (middleware.
 		return nil, err
 	}
 	s.prompt = clamp(estimate.Prompt)
+
 	switch {
 	case modelapi.ListsModels(r):
 		s.plan.setRule(exempt)
@@ -133,23 +136,29 @@ func (s *spending) Begin(w http.ResponseWriter, r *http.Request) (http.ResponseW
 	s.reserved.outer, _ = From(r.Context())
 	limits, standings := s.plan.publicStandings(false)
 	setHeaders(w.Header(), limits, standings)
+
 	ctx := NewContext(r.Context(), s.reserved)
 	if s.budget.transport && s.plan.limitsUsage() {
 		ctx = respwriter.WithRejection(ctx)
 	}
-	r, s.reserved.ctx = r.WithContext(ctx), ctx
+	r = r.WithContext(ctx)
+	s.reserved.ctx = ctx
 	if !s.plan.limitsUsage() {
 		return w, r
 	}
+
 	if s.late != nil {
-		s.late.ReadCloser, r.Body = r.Body, s.late
+		s.late.ReadCloser = r.Body
+		r.Body = s.late
 	}
 	r, changed := s.askForUsage(r)
 	mode := modelapi.ReadAll
 	if changed {
 		mode = modelapi.HideUsage
 	}
-	s.served, s.tap = r, modelapi.TapFrom(r.Context())
+
+	s.served = r
+	s.tap = modelapi.TapFrom(r.Context())
 	if s.isModel {
 		s.tap.ExpectModel()
 	}
@@ -175,35 +184,43 @@ func (s *spending) Waive() { s.begun = false }
 // EndResponse writes what the tap has held back, and computes the charge. The guard calls it
 // before it settles on another goroutine. Only the first call has an effect.
 func (s *spending) EndResponse(cause error) {
-	if s.tap != nil && !s.ended {
-		s.prompt += s.late.extraTokens()
-		s.ended = true
-		s.charge = bill{}.plus(Usage{Input: s.prompt}, s.plan.price).asEstimate() // applies if an outer writer panics during End
-		if response := s.tap.End(); s.begun {
-			s.chargeResponse(response, cause)
-		}
+	if s.tap == nil || s.ended {
+		return
+	}
+	s.prompt += s.late.extraTokens()
+	s.ended = true
+
+	// This charge applies if an outer writer panics during End.
+	s.charge = bill{}.plus(Usage{Input: s.prompt}, s.plan.price).asEstimate()
+	response := s.tap.End()
+	if s.begun {
+		s.chargeResponse(response, cause)
 	}
 }
 
 // Settle implements [middleware.Spending].
 func (s *spending) Settle(ctx context.Context, cause error) (event lock.Settled) {
+	// The reservation must end even if an outer writer panics in EndResponse.
 	defer func() {
 		s.reserved.finishAbandonedCalls()
+
 		var err error
 		if s.begun {
 			err = s.reserved.end(ctx, &s.charge)
 		} else {
 			err = s.reserved.end(ctx, nil)
 		}
-		if err == ErrEnded {
+		if err == ErrEnded { // Do not use errors.Is: ErrLapsed wraps ErrEnded, and must be reported.
 			err = nil // the handler has settled it
 		}
+
 		used := s.reserved.used()
 		if s.unpriced && used.tokens > 0 && used.cost() == 0 {
 			guard.Reporter(ctx).ReportInBackground(noModel, nil)
 		}
 		event = lock.Settled{Subject: s.subject(), Reserved: s.reserved.Tokens(), Tokens: s.reserved.usedWithCalls().tokens, Err: err}
 	}()
+
 	s.EndResponse(cause)
 	return event
 }

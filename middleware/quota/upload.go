@@ -30,6 +30,7 @@ type lateBody struct {
 func newLateBody(r *http.Request) *lateBody {
 	switch {
 	case reqbody.Received(r):
+		return nil
 	case isRequestStream(r):
 		return &lateBody{header: r.Header}
 	case r.ContentLength > reqbody.SmallBody && declaresUpload(r.Header):
@@ -91,7 +92,8 @@ func isUpload(h http.Header, start []byte) bool {
 		if c != expected[0] {
 			return true
 		}
-		if expected = expected[1:]; expected == "" {
+		expected = expected[1:]
+		if expected == "" {
 			break
 		}
 	}
@@ -115,19 +117,23 @@ func inputTokens(h http.Header, start []byte, size int64) int64 {
 	case !isForm(h) || len(start) == 0:
 		return modelapi.MediaTokens
 	}
+
 	_, params, _ := mime.ParseMediaType(h.Get("Content-Type"))
 	var files, text int64
 	unread := size // bytes of text if the body is not a form at all
-	for parts := multipart.NewReader(bytes.NewReader(start), params["boundary"]); ; {
+	parts := multipart.NewReader(bytes.NewReader(start), params["boundary"])
+	for {
 		part, err := parts.NextRawPart()
 		if err != nil {
 			return files*modelapi.MediaTokens + modelapi.TextTokens(text+unread)
 		}
 		if part.FileName() != "" || declaresUpload(http.Header(part.Header)) {
-			files, unread = files+1, 0
+			files++
+			unread = 0
 		} else {
 			n, _ := io.Copy(io.Discard, part) // fails if start ends inside the part
-			text, unread = text+n, size-int64(len(start))
+			text += n
+			unread = size - int64(len(start))
 		}
 	}
 }
