@@ -19,13 +19,13 @@
 --             except those with the same work
 --
 -- Replies:
---   fence, or {1, fence}                    granted; the fast path saves the array
---   {2, highest, free_in, ahead, in_grace}  busy; only for a try
---   {3, highest, free_in, ahead, in_grace}  queued
---   {4, highest, free_in, ahead, in_grace}  queued; subscribe, then repeat the acquire
---   {5, highest, free_in, ahead, in_grace}  the queue is full
---   {6, 0, 0, 0, 0, token}                  not queued, because token has the same work
---   {-1}                                    the token was abandoned or superseded
+--   fence, or {GRANTED, fence}                           the fast path saves the array
+--   {BUSY, highest, free_in, ahead, in_grace}            only for a try
+--   {QUEUED, highest, free_in, ahead, in_grace}
+--   {MUST_SUBSCRIBE, highest, free_in, ahead, in_grace}  queued; subscribe, then repeat the acquire
+--   {QUEUE_FULL, highest, free_in, ahead, in_grace}
+--   {SAME_WORK, 0, 0, 0, 0, token}                       not queued, because token has the same work
+--   {ABANDONED}                                          the token was abandoned or superseded
 --
 --   highest   every later grant has a greater fence
 --   free_in   ms until the lock or the grace period expires, or -1 for never
@@ -37,110 +37,155 @@
 
 -- include fence.lua
 
-local token, ttl, mode, inbox = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local lock_key, tombstones_key, queue_key = KEYS[1], KEYS[3], KEYS[4]
+local token, ttl, grace_left = ARGV[1], ARGV[2], ARGV[8]
+
 -- Fast path. It comes before the remaining includes: see queue.lua.
-if ARGV[8] == '0' and redis.call('EXISTS', KEYS[1], KEYS[3], KEYS[4]) == 0 then
+if grace_left == '0' and redis.call('EXISTS', lock_key, tombstones_key, queue_key) == 0 then
   return set_holder(token, ttl, now())
 end
 
+-- include acquire_codes.lua
 -- include queue.lua
 -- include grant.lua
 
-local owner = redis.call('GET', KEYS[1])
+local entries_key, interrupt_key = KEYS[5], KEYS[6]
+local mode, inbox = ARGV[3], ARGV[4]
+local entry_life, max_ahead, waited = ARGV[5], ARGV[6], ARGV[7]
+local inbox_prefix, work, except = ARGV[9], ARGV[10], ARGV[11]
+local interrupts = ARGV[12] == '1'
+
+-- The token already has the lock if the caller has missed a reply or a grant message.
+local owner = redis.call('GET', lock_key)
 if owner == token then
   local fence = refresh_own_lock(ttl)
   if fence then
-    return {1, fence}
+    return {GRANTED, fence}
   end
-  owner = false
+  owner = false -- without its fence counter, the lock counts as free
 end
 
+-- A restart may have lost the lock of a running holder, so the grace period allows no grant.
 local now_us = now()
+local grantable = false
 local free_in
-local in_grace = not owner and ARGV[8] ~= '0' and 1 or 0
+local in_grace = 0
 if owner then
-  free_in = redis.call('PTTL', KEYS[1])
-elseif in_grace == 1 then
-  free_in = tonumber(ARGV[8])
+  free_in = redis.call('PTTL', lock_key)
+elseif grace_left ~= '0' then
+  free_in = tonumber(grace_left)
+  in_grace = 1
+else
+  grantable = true
 end
 
 if has_tombstone(token, now_us) then
   dequeue(token)
-  if not free_in then
-    grant(now_us)
+  if grantable then
+    grant(now_us) -- to the oldest of the other waiters
   end
-  return {-1}
+  return {ABANDONED}
 end
 
+-- If the holder or a waiter has the same work, the caller can share that run and does not queue.
 local same_run, waiters
-if ARGV[10] and ARGV[10] ~= '' then
+if work and work ~= '' then
 -- include same_work.lua
-  waiters = redis.call('ZRANGE', KEYS[4], 0, -1)
-  same_run = find_same_work(token, owner, waiters, ARGV[10], ARGV[9], ARGV[11], now_us)
-  if same_run and free_in then
+  waiters = redis.call('ZRANGE', queue_key, 0, -1)
+  same_run = find_same_work(token, owner, waiters, work, inbox_prefix, except, now_us)
+  if same_run and not grantable then
     dequeue(token)
-    return {6, 0, 0, 0, 0, same_run}
+    return {SAME_WORK, 0, 0, 0, 0, same_run}
   end
 end
 
-local was_queued, queued
-if mode ~= 'try' and not same_run then
-  was_queued = redis.call('HDEL', KEYS[5], token) == 1 -- the first write deletes: see queue.lua
+-- The first write is a deletion, so that a server with full memory continues the script.
+-- enqueue restores the entry.
+local wants_to_queue = mode ~= 'try' and not same_run
+local was_queued
+if wants_to_queue then
+  was_queued = redis.call('HDEL', entries_key, token) == 1
 end
-if not free_in then
-  if mode ~= 'try' and not same_run then
-    enqueue(token, ttl, inbox, ARGV[5], ARGV[7], now_us)
-    queued = true
+
+-- A free lock goes to the oldest waiter. The caller queues first, because it can be the oldest.
+local enqueued
+if grantable then
+  if wants_to_queue then
+    enqueue(token, ttl, inbox, entry_life, waited, now_us)
+    enqueued = true
   end
-  local granted, fence, granted_ttl = grant(now_us, token)
-  if granted == token then
-    return {1, fence}
+
+  local new_owner, fence, new_ttl = grant(now_us, token)
+  if new_owner == token then
+    return {GRANTED, fence}
   elseif same_run then
-    return {6, 0, 0, 0, 0, same_run}
-  elseif granted then
-    free_in = granted_ttl
-  elseif redis.call('EXISTS', KEYS[4]) == 0 then
-    return {1, set_holder(token, ttl, now_us)} -- a try, and no waiter is alive
+    return {SAME_WORK, 0, 0, 0, 0, same_run}
+  elseif new_owner then
+    free_in = new_ttl
+  elseif redis.call('EXISTS', queue_key) == 0 then
+    return {GRANTED, set_holder(token, ttl, now_us)} -- a try, and no waiter is alive
   else
     free_in = 0 -- pop_oldest stopped at its limit of dead waiters
   end
 end
 
 if mode == 'try' then
-  return {2, highest_fence(now_us), free_in, 0, in_grace}
+  return {BUSY, highest_fence(now_us), free_in, 0, in_grace}
 end
-if ARGV[6] ~= '0' and not was_queued then
-  local waiting
-  if queued then
-    waiting = redis.call('ZCARD', KEYS[4]) - 1
+
+-- The limit of the queue applies only to a token that had no queue position yet.
+if max_ahead ~= '0' and not was_queued then
+  local others
+  if enqueued then
+    others = redis.call('ZCARD', queue_key) - 1
+  elseif waiters then
+    others = #waiters
   else
-    waiting = waiters and #waiters or redis.call('ZCARD', KEYS[4])
+    others = redis.call('ZCARD', queue_key)
   end
-  if waiting >= tonumber(ARGV[6]) then
+
+  if others >= tonumber(max_ahead) then
     dequeue(token)
-    return {5, highest_fence(now_us), free_in, waiting, in_grace}
+    return {QUEUE_FULL, highest_fence(now_us), free_in, others, in_grace}
   end
 end
-if not queued then
-  enqueue(token, ttl, inbox, ARGV[5], ARGV[7], now_us)
+
+if not enqueued then
+  enqueue(token, ttl, inbox, entry_life, waited, now_us)
 end
-local ahead = redis.call('ZRANK', KEYS[4], token)
-if ARGV[12] == '1' then
-  local _, work = string.match(token, '^%w+%.(%w+)%.!(.*)$') -- see same_work.lua
-  for _, other in ipairs(ahead > 0 and redis.call('ZRANGE', KEYS[4], 0, ahead - 1) or {}) do
-    local address, other_work = string.match(other, '^%w+%.(%w+)%.!(.*)$')
-    if address and (other_work == '' or other_work ~= work) then
+local ahead = redis.call('ZRANK', queue_key, token)
+
+-- An interrupting caller supersedes the older interrupting waiters, and asks the holder to stop.
+-- It spares the calls that have its own work.
+if interrupts then
+  -- Both patterns capture the inbox address and the work: see same_work.lua.
+  local interrupting_token = '^%w+%.(%w+)%.!(.*)$'
+  local addressed_token = '^%w+%.(%w+)%.!?(.*)$'
+  local _, own_work = string.match(token, interrupting_token)
+
+  local older = ahead > 0 and redis.call('ZRANGE', queue_key, 0, ahead - 1) or {}
+  for _, other in ipairs(older) do
+    local address, other_work = string.match(other, interrupting_token)
+    local shares_work = other_work ~= '' and other_work == own_work
+    if address and not shares_work then
       dequeue(other)
       add_tombstone(other, 10000, now_us) -- its delayed acquire would interrupt this caller
-      redis.pcall('PUBLISH', ARGV[9] .. address, other .. ' superseded')
+      redis.pcall('PUBLISH', inbox_prefix .. address, other .. ' superseded')
       ahead = ahead - 1
     end
   end
-  owner = redis.call('GET', KEYS[1])
-  local _, other_work = string.match(owner or '', '^%w+%.(%w+)%.!?(.*)$')
-  if owner and (not other_work or other_work == '' or other_work ~= work) then
+
+  owner = redis.call('GET', lock_key) -- grant may have changed it
+  local _, owner_work = string.match(owner or '', addressed_token)
+  local shares_work = owner_work and owner_work ~= '' and owner_work == own_work
+  if owner and not shares_work then
 -- include interrupt_holder.lua
-    interrupt_holder(KEYS[6], owner, redis.call('PTTL', KEYS[1]), now_us, ARGV[9])
+    interrupt_holder(interrupt_key, owner, redis.call('PTTL', lock_key), now_us, inbox_prefix)
   end
 end
-return {mode == 'wait' and inbox == '' and 4 or 3, highest_fence(now_us), free_in, ahead, in_grace}
+
+local code = QUEUED
+if mode == 'wait' and inbox == '' then
+  code = MUST_SUBSCRIBE
+end
+return {code, highest_fence(now_us), free_in, ahead, in_grace}

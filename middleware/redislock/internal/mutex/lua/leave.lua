@@ -20,52 +20,67 @@
 -- A lock that was already missing is not granted here. A restart may have lost it, and
 -- only acquire.lua receives the grace period.
 
-local token, waiter, inbox = ARGV[1], ARGV[3], ARGV[5]
-local owner = redis.call('GET', KEYS[1])
+local RELEASED, TAKEN, MISSING = 1, 0, -1
+
+local lock_key, queue_key = KEYS[1], KEYS[4]
+local token, tombstone_life, next_token = ARGV[1], ARGV[2], ARGV[3]
+local owner = redis.call('GET', lock_key)
+
 -- Fast path. It comes before the remaining includes: see queue.lua.
-if owner == token and ARGV[2] == '0' and not waiter and redis.call('EXISTS', KEYS[4]) == 0 then
-  redis.call('DEL', KEYS[1])
-  return 1
+local only_releases = owner == token and tombstone_life == '0' and not next_token
+if only_releases and redis.call('EXISTS', queue_key) == 0 then
+  redis.call('DEL', lock_key)
+  return RELEASED
 end
 
+-- include acquire_codes.lua
 -- include fence.lua
 -- include queue.lua
 -- include grant.lua
 
-local code = 1
+local status = RELEASED
 if owner == token then
-  redis.call('DEL', KEYS[1])
+  redis.call('DEL', lock_key)
 else
-  code = owner and 0 or -1
+  status = owner and TAKEN or MISSING
   dequeue(token)
 end
 
 local now_us
-if ARGV[2] ~= '0' then
+if tombstone_life ~= '0' then
   now_us = now()
-  add_tombstone(token, ARGV[2], now_us)
+  add_tombstone(token, tombstone_life, now_us)
 end
 
-if waiter and owner == waiter then -- an earlier attempt has already granted the lock
-  return {code, 1, refresh_own_lock(ARGV[4])}
-elseif waiter then
+local ttl, inbox, entry_life, waited = ARGV[4], ARGV[5], ARGV[6], ARGV[7]
+local waiter -- next_token, unless it was abandoned
+if next_token then
+  if owner == next_token then -- an earlier attempt has already granted the lock
+    return {status, GRANTED, refresh_own_lock(ttl)}
+  end
+
   now_us = now_us or now()
-  if has_tombstone(waiter, now_us) then
-    waiter = nil
-  else
-    enqueue(waiter, ARGV[4], inbox, ARGV[6], ARGV[7], now_us)
+  if not has_tombstone(next_token, now_us) then
+    waiter = next_token
+    enqueue(waiter, ttl, inbox, entry_life, waited, now_us)
   end
 end
-local granted, fence, free_in
-if code == 1 then
-  granted, fence, free_in = grant(now_us, waiter)
+
+local new_owner, fence, free_in
+if status == RELEASED then
+  new_owner, fence, free_in = grant(now_us, waiter)
 end
-if not ARGV[3] then
-  return code
+
+if not next_token then
+  return status
 elseif not waiter then
-  return {code, -1}
-elseif granted == waiter then
-  return {code, 1, fence}
+  return {status, ABANDONED}
+elseif new_owner == waiter then
+  return {status, GRANTED, fence}
 end
-free_in = free_in or code == 0 and redis.call('PTTL', KEYS[1]) or 0
-return {code, inbox == '' and 4 or 3, highest_fence(now_us), free_in, 0}
+
+if status == TAKEN then
+  free_in = redis.call('PTTL', lock_key)
+end
+local code = inbox == '' and MUST_SUBSCRIBE or QUEUED
+return {status, code, highest_fence(now_us), free_in or 0, 0}
