@@ -39,20 +39,24 @@ func (ls *lease) acquire(ctx context.Context, o lock.Options) (err error) {
 	if hasIntent(o) {
 		ls.setIntent(ctx, o)
 	}
+
 	if ls.isTry || ls.isDirect() {
 		err = ls.enterIfFirst(ctx)
 	} else {
 		err = ls.waitLocally(ctx, o)
 	}
-	switch {
-	case err != nil:
+	if err != nil {
 		if ls.isDirect() {
 			ls.locker.backend.unregister(ls)
 		}
 		return err
-	case ls.isTry:
+	}
+
+	if ls.isTry {
 		return ls.try(ctx)
-	case !ls.turn.Waited(): // a call that has already waited is never rejected for a full queue
+	}
+
+	if !ls.turn.Waited() { // a call that has already waited is never rejected for a full queue
 		ls.maxQueue = o.MaxQueue
 	}
 	if err = ls.contend(ctx); err != nil {
@@ -63,7 +67,8 @@ func (ls *lease) acquire(ctx context.Context, o lock.Options) (err error) {
 
 // contend repeats the acquire until the lock is granted or the wait ends.
 func (ls *lease) contend(ctx context.Context) (err error) {
-	backend, r := ls.locker.backend, ls.inherited
+	backend := ls.locker.backend
+	r := ls.inherited
 	var backoff async.Backoff
 	for err == nil {
 		if r.code == granted && !ls.longEnough(r.until) {
@@ -74,11 +79,15 @@ func (ls *lease) contend(ctx context.Context) (err error) {
 				ls.replaceToken()
 			}
 		}
+
 		if r.code == noResult {
-			if r, err = ls.attempt(ctx, max(time.Until(ls.deadline), ls.locker.env.Timeouts.Call)); err != nil {
+			maxWait := max(time.Until(ls.deadline), ls.locker.env.Timeouts.Call)
+			r, err = ls.attempt(ctx, maxWait)
+			if err != nil {
 				return err
 			}
 		}
+
 		switch r.code {
 		case granted:
 			return ls.hold(ctx, r)
@@ -86,7 +95,9 @@ func (ls *lease) contend(ctx context.Context) (err error) {
 			return &lock.SameError{Run: r.sameRun}
 		}
 		ls.publishFirstResult(nil)
-		switch timedOut := time.Until(ls.deadline) <= 0; {
+
+		timedOut := time.Until(ls.deadline) <= 0
+		switch {
 		case ls.messages.Superseded.Load():
 			err = errSuperseded
 		case r.code == queueFull:
@@ -96,7 +107,8 @@ func (ls *lease) contend(ctx context.Context) (err error) {
 		case timedOut:
 			err = &lock.BusyError{Err: lock.ErrBusy, Ahead: 1 + r.ahead}
 		case r.code == mustSubscribe:
-			r, err = acquireResult{}, backend.subscribe(ctx, ls)
+			err = backend.subscribe(ctx, ls)
+			r = acquireResult{}
 		default:
 			r, err = ls.awaitGrant(ctx, r, ls.nextAttempt(r, &backoff))
 		}
@@ -114,6 +126,7 @@ func (ls *lease) attempt(ctx context.Context, maxWait time.Duration) (acquireRes
 	if err != nil || !rejected || len(cleanups) == 0 {
 		return r, err
 	}
+
 	timeout, cancel := lag.WithTimeout(ctx, l.env.Timeouts.Call)
 	defer cancel()
 	for _, done := range cleanups {
@@ -126,6 +139,7 @@ func (ls *lease) attempt(ctx context.Context, maxWait time.Duration) (acquireRes
 			return r, cmp.Or(context.Cause(ctx), errStillHeld)
 		}
 	}
+
 	return l.backend.acquire(ctx, ls, maxWait)
 }
 
@@ -137,12 +151,17 @@ func (ls *lease) longEnough(until time.Time) bool { return time.Until(until) >= 
 // a grant's validity is counted.
 func (ls *lease) nextAttempt(r acquireResult, backoff *async.Backoff) time.Time {
 	pause := min(ls.TTL/3, 20*time.Second) // Redis keeps a queue position for at most a minute
-	start, stagger := r.sent, time.Duration(r.ahead)*time.Millisecond
+	start := r.sent
+	stagger := time.Duration(r.ahead) * time.Millisecond
+
 	if !ls.notified {
-		start, stagger, pause = time.Now(), 0, min(pause, backoff.Next())
+		start = time.Now()
+		stagger = 0
+		pause = min(pause, backoff.Next())
 	} else if ls.mustInterrupt() {
 		pause = min(pause, interruptInterval)
 	}
+
 	if r.freeIn >= 0 { // just after a dead holder's lock expires, and after the waiters ahead
 		pause = min(pause, r.freeIn+2*time.Millisecond+stagger)
 	}
@@ -158,15 +177,18 @@ func (ls *lease) awaitGrant(ctx context.Context, last acquireResult, retryAt tim
 	backend := ls.locker.backend
 	outage := backend.outage(ls, false)
 	untilRetry := func() time.Duration { return min(time.Until(retryAt), time.Until(ls.deadline)) }
+
 	for {
+		untilWake := min(untilRetry(), time.Until(backend.watched(ls).NextSilenceCheck()))
 		select {
 		case fence := <-ls.messages.Grants:
 			if fence > last.fence {
 				return ls.grantAfter(last.sent, fence), nil
-			} else if fence == inbox.Retry {
+			}
+			if fence == inbox.Retry {
 				return acquireResult{}, nil
 			}
-		case <-time.After(min(untilRetry(), time.Until(backend.watched(ls).NextSilenceCheck()))):
+		case <-time.After(untilWake):
 			if untilRetry() <= 0 || backend.watched(ls).ClaimSilenceCheck() {
 				return acquireResult{}, nil
 			}
@@ -199,6 +221,7 @@ func (ls *lease) fail(err error) {
 	if ls.enqueued || ls.uncertain {
 		ls.locker.backend.abandon(ls, ls.tombstoneIfNeeded())
 	}
+
 	switch {
 	case errors.Is(err, lag.ErrOverloaded):
 		ls.turn.Pass()
@@ -228,6 +251,7 @@ func openInboxes(ctx context.Context, env *node.Env, timeout time.Duration, serv
 	if len(opening) == 0 {
 		return nil
 	}
+
 	wait, cancel := lag.WithTimeout(env.Lifetime, timeout)
 	defer cancel()
 	for _, done := range opening {
@@ -238,6 +262,7 @@ func openInboxes(ctx context.Context, env *node.Env, timeout time.Duration, serv
 			return context.Cause(ctx)
 		}
 	}
+
 	if env.Closed() {
 		return wire.ErrClosed
 	}
@@ -258,20 +283,27 @@ func (l *Locker) sharedTry(ctx context.Context, key string, o lock.Options) (*le
 			}
 			return nil, err
 		})
-		switch {
-		case ls == nil && err == nil:
+
+		grantedToOther := ls == nil && err == nil
+		if grantedToOther {
 			return nil, l.busyError(queueKey{key: key})
-		case err != errLeft || ctx.Err() != nil:
+		}
+		if err != errLeft || ctx.Err() != nil {
 			return ls, err
 		}
+		// The call that sent the command was cancelled. Try again.
 	}
 }
 
 // try sends one acquire, which neither joins nor overtakes the queue in Redis.
 func (ls *lease) try(ctx context.Context) error {
 	r, err := ls.attempt(ctx, ls.locker.env.Timeouts.Call)
+	if err != nil {
+		ls.fail(err)
+		return err
+	}
+
 	switch {
-	case err != nil:
 	case r.code == granted:
 		return ls.hold(ctx, r)
 	case r.inGrace:
@@ -325,10 +357,12 @@ func (ls *lease) setIntent(ctx context.Context, o lock.Options) {
 	if len(o.Except) > 0 {
 		it.except = " " + strings.Join(o.Except, " ") + " "
 	}
+
 	ls.intent = it
 	ls.messages.OnInterrupt = func() { ls.locker.renewals.Interrupt(ls) }
 	ls.makeAddressable()
 	it.run = ls.token
+
 	if ls.isDirect() {
 		ls.queueKey.group = it.work // calls with the same work share one command
 		if it.work == "" || it.except != "" {
@@ -359,9 +393,13 @@ func encodeWork(work string) string {
 // queue, or nil if no check is needed.
 func (ls *lease) sameWorkCheck() func(ahead *lease) error {
 	it := ls.intent
-	if it == nil || ls.isDirect() || it.work == "" || it.anyRun {
+	if it == nil || ls.isDirect() {
 		return nil
 	}
+	if it.work == "" || it.anyRun {
+		return nil
+	}
+
 	return func(ahead *lease) error {
 		undecided := ahead.isTry && !ahead.hasFirstResult() // such a try may never run
 		if !undecided && ls.hasWorkOf(ahead) && !strings.Contains(it.except, " "+ahead.intent.run+" ") {
@@ -372,7 +410,10 @@ func (ls *lease) sameWorkCheck() func(ahead *lease) error {
 }
 
 func (ls *lease) hasWorkOf(other *lease) bool {
-	return ls.intent != nil && other.intent != nil && ls.intent.work != "" && ls.intent.work == other.intent.work
+	if ls.intent == nil || other.intent == nil {
+		return false
+	}
+	return ls.intent.work != "" && ls.intent.work == other.intent.work
 }
 
 // isInterruptedBy reports whether ls must stop for a call that waits behind it.
@@ -386,7 +427,13 @@ func (ls *lease) interruptLocalHead() {
 	if !ls.interrupts() {
 		return
 	}
-	if head, ok := ls.locker.local.Head(ls.queueKey); ok && head != ls && head.isInterruptedBy(ls) && !ls.locker.renewals.Interrupt(head) {
+	head, ok := ls.locker.local.Head(ls.queueKey)
+	if !ok || head == ls || !head.isInterruptedBy(ls) {
+		return
+	}
+
+	held := ls.locker.renewals.Interrupt(head)
+	if !held {
 		head.messages.Wake()
 	}
 }

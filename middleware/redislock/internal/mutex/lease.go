@@ -72,6 +72,7 @@ type tokenState struct {
 
 func (l *Locker) newLease(key string, o lock.Options) *lease {
 	l.env.RecordTTL(o.TTL)
+
 	now := time.Now()
 	ls := &lease{
 		locker:      l,
@@ -84,11 +85,13 @@ func (l *Locker) newLease(key string, o lock.Options) *lease {
 		State:       renew.State{TTL: o.TTL},
 		firstResult: make(chan struct{}),
 	}
+
 	if !o.Since.IsZero() && o.Since.Before(now) {
 		ls.arrived = o.Since
 	}
 	if l.isQuorum { // several inboxes share the channel, so none of them may create it
-		ls.messages.Grants, ls.messages.WakeOnChange = make(chan uint64, 1), true
+		ls.messages.Grants = make(chan uint64, 1)
+		ls.messages.WakeOnChange = true
 	}
 	return ls
 }
@@ -103,27 +106,37 @@ func (ls *lease) hold(ctx context.Context, grant acquireResult) error {
 	if ls.intent == nil { // a call with an intent still receives interrupts
 		l.backend.unregister(ls)
 	}
+
 	if ls.handoffs == 0 {
 		ls.firstHeld = time.Now()
 	} else {
 		ls.handedAt = grant.sent
 	}
-	ls.fence, ls.Until, ls.Due = grant.fence, grant.until, grant.renewAt
+	ls.fence = grant.fence
+	ls.Until = grant.until
+	ls.Due = grant.renewAt
 	ls.ctx, ls.Cancel = context.WithCancelCause(lock.NewContext(ctx, ls))
+
 	ls.publishFirstResult(nil)
 	scheduled := l.renewals.Add(ls)
 	if ls.isDirect() {
 		l.directHolders.Store(ls.Key(), ls)
 	}
+
 	// An interrupt can arrive between the grant and this point.
 	if ls.messages.Interrupted.Load() || (l.isQuorum && ls.turn.AnyBehind(ls.isInterruptedBy)) {
 		l.renewals.Interrupt(ls)
 	}
+
 	if scheduled && ctx.Err() == nil {
 		return nil
 	}
+
+	// The Locker was closed, or the caller has left.
 	_ = ls.Release(ctx)
-	ls.enqueued, ls.uncertain = false, false // the token is released, or belongs to the next holder
+	// The token is released or belongs to the next holder, so fail must not abandon it.
+	ls.enqueued = false
+	ls.uncertain = false
 	return cmp.Or(context.Cause(ctx), wire.ErrClosed)
 }
 
@@ -142,6 +155,7 @@ func (ls *lease) release(ctx context.Context) error {
 		l.backend.unregister(ls)
 	}
 	defer ls.turn.Pass()
+
 	if lost != nil {
 		l.backend.abandon(ls, ls.tombstone()) // the last renewal may have reached Redis
 		return lost
@@ -149,18 +163,24 @@ func (ls *lease) release(ctx context.Context) error {
 	if ls.handOffLocally() {
 		return nil
 	}
+
 	if ctx.Done() != nil { // the check saves an allocation
 		ctx = context.WithoutCancel(ctx)
 	}
 	// Waiting for a connection beyond the lease's end is pointless: the lock expires.
-	return l.backend.release(ctx, ls, max(l.env.Timeouts.Call, min(time.Until(ls.Until), 4*l.env.Timeouts.Step)))
+	usefulWait := min(time.Until(ls.Until), 4*l.env.Timeouts.Step)
+	return l.backend.release(ctx, ls, max(l.env.Timeouts.Call, usefulWait))
 }
 
 // replaceToken abandons the token and continues the call with a new one.
 func (ls *lease) replaceToken() {
 	ls.locker.backend.unregister(ls)
 	ls.locker.backend.abandon(ls, ls.tombstone())
-	ls.token, ls.enqueued, ls.uncertain, ls.handoffs = rand.Text(), false, false, 0
+
+	ls.token = rand.Text()
+	ls.enqueued = false
+	ls.uncertain = false
+	ls.handoffs = 0
 	ls.makeAddressable()
 }
 
@@ -211,15 +231,19 @@ const (
 // reports whether that was possible.
 func (ls *lease) handOffLocally() bool {
 	l := ls.locker
-	if ls.handoffs+1 >= l.maxHolders || time.Since(ls.firstHeld) >= localHandoffWindow || !ls.longEnough(ls.Until) || l.env.Closed() {
+	tokenUsedUp := ls.handoffs+1 >= l.maxHolders || time.Since(ls.firstHeld) >= localHandoffWindow
+	if tokenUsedUp || !ls.longEnough(ls.Until) || l.env.Closed() {
 		return false
 	}
 	next, ok := l.local.Next(ls.queueKey)
 	if !ok || next.TTL != ls.TTL {
 		return false
 	}
-	next.tokenState, next.RoundTrip = ls.tokenState, ls.RoundTrip
+
+	next.tokenState = ls.tokenState
+	next.RoundTrip = ls.RoundTrip
 	next.handoffs++
+
 	// ls.Due cannot be reused, because it equals Until while a renewal is pending.
 	renewAt := ls.Until.Add(ls.RenewalDelay() - ls.TTL)
 	next.inherited = acquireResult{code: granted, fence: ls.fence + 1, sent: time.Now(), until: ls.Until, renewAt: renewAt}

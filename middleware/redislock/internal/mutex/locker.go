@@ -131,6 +131,7 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (_ loc
 	if err := o.Check(); err != nil {
 		return nil, fmt.Errorf("redislock: acquire: %w", err)
 	}
+
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
@@ -141,8 +142,10 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (_ loc
 		return nil, wire.ErrClosed
 	}
 	defer l.acquiring.Leave()
+
+	o = o.WithDefaults()
 	var ls *lease
-	if o = o.WithDefaults(); o.Wait == 0 && !hasIntent(o) {
+	if o.Wait == 0 && !hasIntent(o) {
 		ls, err = l.sharedTry(ctx, key, o)
 	} else {
 		ls = l.newLease(key, o)
@@ -208,11 +211,13 @@ func (l *Locker) Inspect(ctx context.Context, q lock.Query) (lock.Page, error) {
 	if err := l.scanTags(ctx, wire.Tag(q.Prefix), pager.Add); err != nil {
 		return lock.Page{}, wire.Unavailable(err)
 	}
+
 	tags, next := pager.Page()
 	holders, err := l.readHolders(ctx, tags)
 	if err != nil {
 		return lock.Page{}, wire.Unavailable(err)
 	}
+
 	page := lock.Page{Next: next}
 	for _, tag := range tags {
 		h, held := holders[tag]
@@ -275,12 +280,14 @@ func (l *Locker) sendForLease(ctx context.Context, id string, op node.Op, comman
 	if !h.HasID(id) {
 		return false, nil
 	}
+
 	keys := keyNamesForTag(l.env.Prefix, tag)
 	var held atomic.Bool
 	err = listing.OnMajority(l.backend.routers(), func(r *route.Router) error {
 		c := &node.Call{Op: op, Key: keys.lock, Build: func(*node.Call) wire.Command { return command(&keys, h.Token) }}
 		err := r.Do(ctx, l.env.Timeouts.Call, c)
-		if relayInterrupt(ctx, l.env, c) || parseStatus(c.Reply) == renew.Owned {
+		relayed := relayInterrupt(ctx, l.env, c)
+		if relayed || parseStatus(c.Reply) == renew.Owned {
 			held.Store(true)
 		}
 		return err
@@ -288,6 +295,7 @@ func (l *Locker) sendForLease(ctx context.Context, id string, op node.Op, comman
 	if err != nil {
 		return false, wire.Unavailable(err)
 	}
+
 	// If the holder is in this process, a renewal cancels its context without delay.
 	l.renewals.RenewNow(func(ls *lease) bool { return ls.keys.lock == keys.lock })
 	return held.Load(), nil
@@ -315,6 +323,7 @@ func (l *Locker) readHolders(ctx context.Context, tags []string) (map[string]lis
 		k := keyNamesForTag(l.env.Prefix, tag)
 		return []string{k.lock, k.fence, k.queue}
 	}
+
 	return listing.ReadMajority(l.backend.routers(), func(r *route.Router) (map[string]listing.Holder, error) {
 		batches := make(map[*node.Server][]string)
 		for _, tag := range tags {
@@ -324,6 +333,7 @@ func (l *Locker) readHolders(ctx context.Context, tags []string) (map[string]lis
 			}
 			batches[srv] = append(batches[srv], tag)
 		}
+
 		all := make(map[string]listing.Holder)
 		for srv, batch := range batches {
 			holders, err := redislist.Read(ctx, srv.Inspection, batch, redisKeys)

@@ -32,28 +32,40 @@ func (b *queueBackend) acquire(ctx context.Context, ls *lease, maxWait time.Dura
 	*c = node.Call{Op: node.OpAcquire, Key: ls.keys.lock, TooLate: ls.grantExpired}
 	c.Build = func(c *node.Call) wire.Command { return b.acquireCommand(ls, c.Server) }
 	err := b.Do(ctx, maxWait, c)
-	ls.server, ls.uncertain = c.Server, ls.uncertain || c.Uncertain
+	ls.server = c.Server
+	ls.uncertain = ls.uncertain || c.Uncertain
 	r := parseAcquire(c.Reply, c.Sent)
-	switch {
-	case err != nil:
-	case r.code == noResult:
-		err = c.RejectReply(ctx)
-	case r.code == queued, r.code == mustSubscribe:
-		ls.enqueued, ls.maxQueue = true, 0 // the limit applies only on entry
-	case r.code == abandoned && ls.interrupts():
-		ls.messages.Superseded.Store(true)
-	case r.code == abandoned:
-		err = errAbandoned
-	case r.code != granted:
-	case c.ServerRestarted(): // the grant ignored the grace period
-		ls.replaceToken()
-		return b.acquire(ctx, ls, b.Env.Timeouts.Call)
-	case ls.grantExpired(c):
-		ls.uncertain, err = true, errGrantedLate // Redis may still have the lock, so it needs a clean-up
-	default:
-		r.until, r.renewAt = lockcore.ValidUntil(c.Sent, ls.TTL), ls.NextRenewal(c.Sent)
+	if err != nil {
+		return r, err
 	}
-	return r, err
+
+	switch r.code {
+	case noResult:
+		return r, c.RejectReply(ctx)
+
+	case queued, mustSubscribe:
+		ls.enqueued = true
+		ls.maxQueue = 0 // the limit applies only on entry
+
+	case abandoned:
+		if !ls.interrupts() {
+			return r, errAbandoned
+		}
+		ls.messages.Superseded.Store(true)
+
+	case granted:
+		if c.ServerRestarted() { // the grant ignored the grace period
+			ls.replaceToken()
+			return b.acquire(ctx, ls, b.Env.Timeouts.Call)
+		}
+		if ls.grantExpired(c) {
+			ls.uncertain = true // Redis may still have the lock, so it needs a clean-up
+			return r, errGrantedLate
+		}
+		r.until = lockcore.ValidUntil(c.Sent, ls.TTL)
+		r.renewAt = ls.NextRenewal(c.Sent)
+	}
+	return r, nil
 }
 
 // grantExpired reports whether c's reply is a grant whose validity has already ended.
@@ -68,12 +80,15 @@ func (b *queueBackend) acquireCommand(ls *lease, srv *node.Server) wire.Command 
 	} else {
 		ls.listenOn(srv.Inbox)
 	}
-	k, grace := &ls.keys, srv.GraceLeft()
+
+	k := &ls.keys
+	grace := srv.GraceLeft()
 	cmd := b.acquireScript.Command(&k.lock, &k.fence, &k.tombstones, &k.queue, &k.entries, &k.interrupt,
 		&ls.token, ls.ttlMillis(), &ls.mode, &ls.channel, ls.entryLifeMillis(), ls.maxQueue, ls.waitedMicros(), wire.Millis(grace))
 	if grace == 0 && !ls.enqueued {
 		cmd.FastPath = acquireFastPath
 	}
+
 	if it := ls.intent; it != nil {
 		work := it.work
 		if ls.enqueued || it.anyRun { // work is compared only until the call has a queue position
@@ -89,9 +104,14 @@ func (ls *lease) listenOn(in *inbox.Inbox) {
 	if old := ls.grantInbox; old != in && (ls.intent == nil || ls.intent.inbox != old) {
 		old.Unregister(ls.token) // the key has moved to another server
 	}
+
 	status, changed := in.Await(ls.token, &ls.messages)
-	ls.grantInbox, ls.inboxChanged, ls.notified = in, changed, status == inbox.Up
-	ls.mode, ls.channel = "wait", ""
+	ls.grantInbox = in
+	ls.inboxChanged = changed
+	ls.notified = status == inbox.Up
+
+	ls.mode = "wait"
+	ls.channel = ""
 	switch status {
 	case inbox.Up:
 		ls.channel = in.Channel
@@ -104,33 +124,46 @@ func (ls *lease) listenOn(in *inbox.Inbox) {
 // the oldest waiter of all processes.
 func (b *queueBackend) release(ctx context.Context, ls *lease, maxWait time.Duration) error {
 	// A released lease must not keep the chain of its successors in memory.
-	defer func() { ls.call, ls.successor = node.Call{}, nil }()
+	defer func() {
+		ls.call = node.Call{}
+		ls.successor = nil
+	}()
+
 	c := &ls.call
 	*c = node.Call{Op: node.OpRelease, Key: ls.keys.lock}
 	c.Build = func(c *node.Call) wire.Command { return b.releaseCommand(ls, c.Server) }
 	err := b.Do(ctx, maxWait, c)
+
 	status := parseStatus(c.Reply)
 	if next := ls.successor; next != nil {
 		var r acquireResult // without a result, next sends its own acquire
 		if fields, _ := c.Reply.([]any); len(fields) > 1 {
-			status, r = parseStatus(fields[0]), parseAcquire(fields[1:], c.Sent)
+			status = parseStatus(fields[0])
+			r = parseAcquire(fields[1:], c.Sent)
 		}
 		if r.code == granted {
 			r = next.grantAfter(c.Sent, r.fence)
 		}
-		next.server, next.inherited = c.Server, r
-		next.enqueued, next.uncertain = true, c.Uncertain || r.code == noResult
+
+		next.server = c.Server
+		next.inherited = r
+		next.enqueued = true
+		next.uncertain = c.Uncertain || r.code == noResult
 	}
+
 	if err == nil && status == renew.Unknown {
 		err = c.RejectReply(ctx)
 	}
-	switch valid := c.FirstSent.Before(ls.Until); {
+	sentInTime := c.FirstSent.Before(ls.Until)
+	switch {
 	case err != nil:
 		b.abandon(ls, ls.tombstone())
 		return wire.Unavailable(err)
-	case status == renew.Owned, valid && c.Uncertain: // an attempt without a reply may have freed the lock
+	case status == renew.Owned:
 		return nil
-	case valid && status == renew.Taken:
+	case sentInTime && c.Uncertain: // an attempt without a reply may have freed the lock
+		return nil
+	case sentInTime && status == renew.Taken:
 		return lock.ErrStolen
 	default:
 		return lock.ErrExpired
@@ -258,11 +291,13 @@ func (ls *lease) waitLocally(ctx context.Context, o lock.Options) error {
 		ls.turn = t
 		return nil
 	}
+
 	ls.withdraw()
 	ls.publishFirstResult(errLeft) // ls may have been the head for a moment
 	if err == turn.ErrQuit {
 		return wire.ErrNoResponse
 	}
+
 	// A short wait can end before the head detects an outage or overload, which must
 	// not be reported as contention.
 	if head, ok := local.Head(ls.queueKey); ok && errors.Is(err, lock.ErrBusy) {
@@ -282,14 +317,18 @@ func (ls *lease) enterIfFirst(ctx context.Context) (err error) {
 		if !errors.Is(err, lock.ErrBusy) || base.Is[*lock.SameError](err) {
 			return err
 		}
+
 		head, ok := l.local.Head(ls.queueKey)
 		if !ok {
 			continue // the head has just left
 		}
-		switch err := head.awaitFirstResult(ctx); {
-		case err == errLeft, err == errOverloaded:
-		case err != nil:
-			return err
+
+		headErr := head.awaitFirstResult(ctx)
+		switch {
+		case headErr == errLeft, headErr == errOverloaded:
+			continue // the head has left without finding out whether the key is held
+		case headErr != nil:
+			return headErr
 		case ls.isDirect(): // direct calls share a queue only if they have the same work
 			return &lock.SameError{Run: head.intent.run}
 		default:
@@ -318,6 +357,7 @@ func (ls *lease) awaitFirstResult(ctx context.Context) error {
 	if ls.hasFirstResult() {
 		return ls.firstErr
 	}
+
 	// The attempt of ls consists of several waits that each grow with the lag, so it can outlast
 	// one timeout. The caller waits a second time if the server is silent and not just busy.
 	limits := ls.locker.env.Timeouts

@@ -38,8 +38,10 @@ type memberState struct {
 }
 
 func (q *quorumBackend) release(ctx context.Context, ls *lease, maxWait time.Duration) error {
-	valid := time.Now().Before(ls.Until)
-	token, tombstone := ls.token, ls.tombstoneIfNeeded()
+	sentInTime := time.Now().Before(ls.Until)
+	token := ls.token
+	tombstone := ls.tombstoneIfNeeded()
+
 	build := func(*node.Call) wire.Command { return ls.keys.leaveCommand(quorumLeaveScript, &token, tombstone) }
 	vs := q.poll(ctx, maxWait, ballot{
 		call:   func(int) *node.Call { return &node.Call{Op: node.OpRelease, Key: ls.keys.lock, Build: build} },
@@ -47,12 +49,13 @@ func (q *quorumBackend) release(ctx context.Context, ls *lease, maxWait time.Dur
 		enough: q.decided,
 		after:  abandonOnFailure(ls, token),
 	})
+
 	switch {
 	case vs.count(yes) >= q.Majority:
 		return nil
 	case !q.Blocks(vs.count(no)): // the silent members may have had the lock
 		return q.unavailable(vs)
-	case valid && vs.count(func(v *vote) bool { return v.status == renew.Taken }) > 0:
+	case sentInTime && vs.count(func(v *vote) bool { return v.status == renew.Taken }) > 0:
 		return lock.ErrStolen
 	default:
 		return lock.ErrExpired
@@ -112,7 +115,8 @@ func (q *quorumBackend) outage(_ *lease, newCall bool) <-chan struct{} {
 	down := 0
 	for _, srv := range q.Members {
 		if open := srv.Breaker.Open.Done(); newCall && base.IsClosed(open) {
-			if down++; q.Blocks(down) {
+			down++
+			if q.Blocks(down) {
 				return open
 			}
 		}
@@ -153,12 +157,15 @@ type votes []*vote
 func (q *quorumBackend) poll(ctx context.Context, maxWait time.Duration, b ballot) votes {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	vs := make(votes, len(q.Members))
-	for results, n := q.Broadcast(ctx, maxWait, b.call, b.after); n > 0 && !b.enough(vs); n-- {
+	results, outstanding := q.Broadcast(ctx, maxWait, b.call, b.after)
+	for ; outstanding > 0 && !b.enough(vs); outstanding-- {
 		select {
 		case r := <-results:
 			v := &vote{Call: r.Call}
-			if vs[r.Member] = v; v.Err == nil {
+			vs[r.Member] = v
+			if v.Err == nil {
 				b.parse(v)
 			}
 			if v.Err == nil && !known(v) {
@@ -217,15 +224,16 @@ func (q *quorumBackend) unavailable(vs votes) error {
 	if vs.count(known)+vs.count(overloaded) >= q.Majority && vs.count(overloaded) > 0 {
 		return wire.ErrPoolBusy
 	}
+
 	var reasons []string
 	for member, v := range vs {
-		switch {
-		case v == nil || v.Err == nil:
-		case errors.Is(v.Err, wire.ErrClosed):
-			return wire.ErrClosed
-		default:
-			reasons = append(reasons, q.Members[member].Name+": "+v.Err.Error())
+		if v == nil || v.Err == nil {
+			continue
 		}
+		if errors.Is(v.Err, wire.ErrClosed) {
+			return wire.ErrClosed
+		}
+		reasons = append(reasons, q.Members[member].Name+": "+v.Err.Error())
 	}
 	return q.tooFewReplies(vs.count(known), reasons)
 }
@@ -243,9 +251,12 @@ func (q *quorumBackend) extend(_ *node.Server, batch []*lease, timeout time.Dura
 	for member := range q.Members {
 		q.extendMember(member, batch, timeout, until, results)
 	}
-	tallies, statuses := make([]tally, len(batch)), make([]renew.Status, len(batch))
+
+	tallies := make([]tally, len(batch))
+	statuses := make([]renew.Status, len(batch))
 	for n := len(q.Members); n > 0 && slices.Contains(statuses, renew.Unknown); n-- {
-		for i, c := range <-results {
+		calls := <-results
+		for i, c := range calls {
 			tallies[i][parseStatus(c.Reply)]++
 			statuses[i] = q.combine(tallies[i])
 		}
@@ -256,17 +267,21 @@ func (q *quorumBackend) extend(_ *node.Server, batch []*lease, timeout time.Dura
 // extendMember sends exactly one value on results. It skips a slow member whose renewal
 // connections are all in use, because releases need the rest of that pool.
 func (q *quorumBackend) extendMember(member int, batch []*lease, timeout time.Duration, until time.Time, results chan<- []*node.Call) {
-	if q.extending[member].Add(1) > node.PatientConns+node.RenewalConns || !q.Running.Enter() {
+	roundTrips := q.extending[member].Add(1)
+	if roundTrips > node.PatientConns+node.RenewalConns || !q.Running.Enter() {
 		q.extending[member].Add(-1)
 		results <- nil
 		return
 	}
+
 	for _, ls := range batch {
 		ls.members.inFlight.Add(1) // a delayed renewal could restore the lock after its release
 	}
+
 	go func() {
 		defer q.Running.Leave()
 		defer q.extending[member].Add(-1)
+
 		calls := extendOn(q.Members[member], batch, timeout, until, func(ls *lease) wire.Command {
 			var lastFence any = "" // a fence makes the member restore a missing lock
 			if ls.members.missing[member].Load() {
@@ -276,6 +291,7 @@ func (q *quorumBackend) extendMember(member int, batch []*lease, timeout time.Du
 			return quorumExtendScript.Command(&k.lock, &k.fence, &k.interrupt, &k.tombstones,
 				&ls.token, ls.ttlMillis(), ls.fenceLifeMillis(), ls.heldMicros(), lastFence)
 		})
+
 		// This runs even if extend has returned, so that a slow member is restored too.
 		for i, ls := range batch {
 			if !calls[i].Uncertain {

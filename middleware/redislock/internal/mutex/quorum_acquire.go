@@ -40,9 +40,11 @@ func (q *quorumBackend) acquire(ctx context.Context, ls *lease, maxWait time.Dur
 	if err := q.checkBreakers(); err != nil {
 		return acquireResult{}, err
 	}
+
 	for lost := 1; ; lost++ {
 		a := q.newAttempt(ls)
-		if r, err := a.run(ctx, maxWait); !a.lostMember || ctx.Err() != nil || q.Blocks(lost) {
+		r, err := a.run(ctx, maxWait)
+		if !a.lostMember || ctx.Err() != nil || q.Blocks(lost) {
 			return r, err
 		}
 	}
@@ -64,22 +66,36 @@ func (q *quorumBackend) checkBreakers() error {
 }
 
 func (a *attempt) run(ctx context.Context, maxWait time.Duration) (r acquireResult, err error) {
-	q, ls := a.quorum, a.lease
-	a.votes = q.poll(ctx, maxWait, ballot{call: a.acquireCall, parse: parseAcquireVote, enough: q.acquireDecided, quit: ctx.Done(), after: func(c *node.Call) {
-		if !c.Uncertain {
-			a.members.inFlight.Add(-1)
-		}
-	}})
+	q := a.quorum
+	ls := a.lease
+
+	a.votes = q.poll(ctx, maxWait, ballot{
+		call:   a.acquireCall,
+		parse:  parseAcquireVote,
+		enough: q.acquireDecided,
+		quit:   ctx.Done(),
+		after: func(c *node.Call) {
+			if !c.Uncertain {
+				a.members.inFlight.Add(-1)
+			}
+		},
+	})
+
 	if a.votes.count(validGrant) >= q.Majority {
-		if r, err = a.agreeOnFence(ctx); r.code == granted {
+		r, err = a.agreeOnFence(ctx)
+		if r.code == granted {
 			return r, nil
 		}
 	}
+
 	a.rollBack(ctx)
+
 	held := q.Blocks(a.votes.count(no))
-	if held && !ls.isTry && ls.mustInterrupt() && ctx.Err() == nil {
+	waitsForHolder := held && !ls.isTry
+	if waitsForHolder && ls.mustInterrupt() && ctx.Err() == nil {
 		_, _ = q.interrupt(ctx, &ls.keys) // the next attempt repeats a failed interrupt
 	}
+
 	switch voted := a.votes.count(known); {
 	case ctx.Err() != nil || err != nil:
 		return r, cmp.Or(context.Cause(ctx), err)
@@ -96,14 +112,17 @@ func (q *quorumBackend) newAttempt(ls *lease) *attempt {
 	a.members.missing = make([]atomic.Bool, n)
 	a.members.inFlight.Store(int32(n))
 	ls.members = &a.members
+
 	if ls.isTry {
 		ls.locker.tries.Forget(ls.Key()) // see sharedTry
 		return a
 	}
+
 	ls.enqueued = true
 	ls.messages.Drain()
 	for member, srv := range q.Members {
-		switch status, _ := srv.Inbox.Await(ls.token, &ls.messages); status {
+		status, _ := srv.Inbox.Await(ls.token, &ls.messages)
+		switch status {
 		case inbox.Up:
 			a.channels[member] = srv.Inbox.Channel
 			a.subscribed++
@@ -115,7 +134,8 @@ func (q *quorumBackend) newAttempt(ls *lease) *attempt {
 }
 
 func (a *attempt) acquireCall(member int) *node.Call {
-	ls, k := a.lease, &a.lease.keys
+	ls := a.lease
+	k := &ls.keys
 	return &node.Call{Op: node.OpAcquire, Key: k.lock, Build: func(c *node.Call) wire.Command {
 		waiter := "" // without an inbox, a queue position is useless
 		if a.channels[member] != "" {
@@ -143,13 +163,17 @@ func (q *quorumBackend) acquireDecided(vs votes) bool {
 // agreeOnFence runs the second phase and gives the attempt's token to the lease. If the
 // token has lost its majority in the meantime, it returns neither a result nor an error.
 func (a *attempt) agreeOnFence(ctx context.Context) (acquireResult, error) {
-	q, ls, k := a.quorum, a.lease, &a.lease.keys
+	q := a.quorum
+	ls := a.lease
+	k := &ls.keys
+
 	grant := acquireResult{code: granted, sent: a.start, until: lockcore.ValidUntil(a.start, ls.TTL)}
 	for _, v := range a.votes {
 		if yes(v) {
 			grant.fence = max(grant.fence, v.acquire.fence)
 		}
 	}
+
 	lastFence := grant.fence + FenceBlock - 1
 	call := func(member int) *node.Call {
 		return &node.Call{Op: node.OpRelease, Key: k.lock, Build: func(*node.Call) wire.Command {
@@ -162,6 +186,7 @@ func (a *attempt) agreeOnFence(ctx context.Context) (acquireResult, error) {
 		}}
 	}
 	vs := q.poll(context.WithoutCancel(ctx), q.Env.Timeouts.Call, ballot{call: call, parse: parseStatusVote, enough: q.decided})
+
 	switch {
 	case !q.decided(vs):
 		a.lostMember = vs.count(known) >= q.Majority
@@ -171,8 +196,10 @@ func (a *attempt) agreeOnFence(ctx context.Context) (acquireResult, error) {
 	case !time.Now().Before(grant.until):
 		return acquireResult{}, errGrantedLate
 	}
+
 	q.unregister(ls)
-	ls.token, ls.enqueued = a.token, false
+	ls.token = a.token
+	ls.enqueued = false
 	grant.renewAt = ls.NextRenewal(a.start)
 	return grant, nil
 }
@@ -182,6 +209,7 @@ func (a *attempt) agreeOnFence(ctx context.Context) (acquireResult, error) {
 func (a *attempt) rollBack(ctx context.Context) {
 	ls := a.lease
 	triesAgain := !ls.isTry && ctx.Err() == nil && time.Now().Before(ls.deadline)
+
 	call := func(member int) *node.Call {
 		var tombstone time.Duration
 		if inFlight(a.votes[member]) {
@@ -197,6 +225,7 @@ func (a *attempt) rollBack(ctx context.Context) {
 			return cmd
 		}}
 	}
+
 	enough := func(vs votes) bool {
 		for member, v := range a.votes {
 			if yes(v) && vs[member] == nil {
@@ -205,7 +234,13 @@ func (a *attempt) rollBack(ctx context.Context) {
 		}
 		return true
 	}
-	a.quorum.poll(context.Background(), a.quorum.Env.Timeouts.Call, ballot{call: call, parse: parseReleaseVote, enough: enough, after: abandonOnFailure(ls, a.token)})
+
+	a.quorum.poll(context.Background(), a.quorum.Env.Timeouts.Call, ballot{
+		call:   call,
+		parse:  parseReleaseVote,
+		enough: enough,
+		after:  abandonOnFailure(ls, a.token),
+	})
 }
 
 // busyResult combines the votes of a failed attempt, and chooses how the call waits.
@@ -216,6 +251,7 @@ func (a *attempt) busyResult() acquireResult {
 	} else if a.needSubscribe {
 		r.code = mustSubscribe
 	}
+
 	var freeIn []time.Duration
 	for _, v := range a.votes {
 		if no(v) {
@@ -223,6 +259,7 @@ func (a *attempt) busyResult() acquireResult {
 		}
 	}
 	slices.Sort(freeIn)
+
 	grants := a.votes.count(yes)
 	// In a quorum of even size, fewer refusals than a majority end the attempt.
 	lacking := min(a.quorum.Majority-grants, len(freeIn))
@@ -233,6 +270,7 @@ func (a *attempt) busyResult() acquireResult {
 	case lacking > 0:
 		r.freeIn = freeIn[lacking-1]
 	}
+
 	a.lease.notified = grants == 0 && a.subscribed >= a.quorum.Majority
 	return r
 }

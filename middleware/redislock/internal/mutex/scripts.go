@@ -76,7 +76,7 @@ func (ls *lease) entryLifeMillis() int64 {
 func (ls *lease) waitedMicros() int64 { return time.Since(ls.arrived).Microseconds() }
 func (ls *lease) heldMicros() int64   { return time.Since(ls.handedAt).Microseconds() }
 
-// An acquireCode is the first element of acquire.lua's reply.
+// An acquireCode is the first element of acquire.lua's reply. acquire_codes.lua has the same values.
 type acquireCode int64
 
 const (
@@ -111,19 +111,23 @@ func parseAcquire(reply any, sent time.Time) acquireResult {
 	if fence, ok := reply.(int64); ok && fence > 0 {
 		return acquireResult{code: granted, sent: sent, fence: uint64(fence)}
 	}
+
 	fields, _ := reply.([]any)
 	r := acquireResult{code: acquireCode(wire.Int(fields, 0)), sent: sent, fence: uint64(wire.Int(fields, 1))}
 	switch {
 	case r.code == abandoned, r.code == granted && r.fence > 0:
+		return r
 	case r.code >= busy && r.code <= queueFull && len(fields) >= 3:
 		r.freeIn = time.Duration(wire.Int(fields, 2)) * time.Millisecond
-		r.ahead, r.inGrace = int(wire.Int(fields, 3)), wire.Int(fields, 4) == 1
+		r.ahead = int(wire.Int(fields, 3))
+		r.inGrace = wire.Int(fields, 4) == 1
+		return r
 	case r.code == sameWork && len(fields) > 5:
 		r.sameRun, _ = fields[5].(string)
+		return r
 	default:
 		return acquireResult{}
 	}
-	return r
 }
 
 func (r acquireResult) graceError() error {
