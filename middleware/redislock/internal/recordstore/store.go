@@ -144,10 +144,13 @@ type quorumStore struct{ quorum *route.Quorum }
 // do sends a command to all members and returns their replies. accepted reports
 // whether accept is true for a majority. It is an error if no majority replies.
 func (s quorumStore) do(ctx context.Context, op node.Op, id records.ID, build node.BuildFunc, accept func(reply any) bool) (replies []any, accepted bool, err error) {
-	q, key := s.quorum, recordKey(s.quorum.Env, id)
+	q := s.quorum
+	key := recordKey(q.Env, id)
 	results, n := q.Broadcast(ctx, q.Env.Timeouts.Call, func(int) *node.Call { return &node.Call{Op: op, Key: key, Build: build} }, nil)
+
 	var timeout <-chan time.Time
-	for yes := 0; n > 0; n-- {
+	yes := 0
+	for range n {
 		select {
 		case r := <-results:
 			if r.Failure != nil {
@@ -158,14 +161,17 @@ func (s quorumStore) do(ctx context.Context, op node.Op, id records.ID, build no
 			if accept(r.Reply) {
 				yes++
 			}
+
 			accepted = yes >= q.Majority
-			if timeout == nil && len(replies) >= q.Majority && (accepted || q.Blocks(len(replies)-yes)) {
+			refused := len(replies) >= q.Majority && q.Blocks(len(replies)-yes)
+			if timeout == nil && (accepted || refused) {
 				timeout = time.After(stragglerWait)
 			}
 		case <-timeout:
 			return replies, accepted, nil
 		}
 	}
+
 	if len(replies) < q.Majority {
 		return nil, false, err
 	}
@@ -206,10 +212,14 @@ func (s quorumStore) claim(ctx context.Context, id records.ID, fence uint64, bui
 	if err != nil {
 		return nil, false, err
 	}
-	switch newest, err := newestRecord(replies); {
-	case err != nil:
+	newest, err := newestRecord(replies)
+	if err != nil {
 		return nil, false, err
-	case claimed && (newest == nil || (newest.Fence != 0 && newest.Fence < fence)):
+	}
+
+	onlyOlderClaims := newest != nil && newest.Fence != 0 && newest.Fence < fence
+	switch {
+	case claimed && (newest == nil || onlyOlderClaims):
 		return nil, false, nil
 	case newest == nil:
 		return nil, true, errDropped
@@ -240,17 +250,23 @@ func newestRecord(replies []any) (*records.Record, error) {
 	var written, claim *records.Record
 	var writtenBy uint64
 	for _, reply := range replies {
-		switch r, err := parseRecord(reply); {
-		case err != nil:
+		r, err := parseRecord(reply)
+		if err != nil {
 			return nil, err
-		case r == nil:
-		case r.Fence == 0:
+		}
+		if r == nil {
+			continue
+		}
+
+		switch {
+		case r.Fence == 0: // a written record, whose data starts with the writer's fence
 			fence, data, ok := cutFence(r.Data)
 			if !ok {
 				return nil, errMalformed
 			}
 			if written == nil || fence > writtenBy {
-				written, writtenBy = &records.Record{Data: data}, fence
+				written = &records.Record{Data: data}
+				writtenBy = fence
 			}
 		case claim == nil || r.Fence > claim.Fence:
 			claim = r

@@ -7,7 +7,7 @@
 
 -- include record.lua
 
-if free or fence == own then
+if free or stored_fence == own_fence then
   redis.call('SET', KEYS[1], 'd' .. ARGV[1] .. ' ', 'PX', ARGV[2])
   return 1
 end

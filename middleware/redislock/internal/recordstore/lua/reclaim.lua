@@ -7,11 +7,19 @@
 
 -- include record.lua
 
+local data, lifetime = ARGV[2], ARGV[3]
+local may_take_over = ARGV[4] == '1'
+local on_quorum = ARGV[5] == '1'
+
 local value = redis.call('GET', KEYS[1])
-local prefix = string.match(head, ARGV[5] == '1' and '^w%d+ ' or '^w')
-if free or state == 'c' and (fence == own or ARGV[4] == '1' and fence < own)
-    or prefix and value == prefix .. ARGV[2] then
-  redis.call('SET', KEYS[1], 'c' .. ARGV[1] .. ' ' .. ARGV[2], 'PX', ARGV[3])
+local written_prefix = string.match(head, on_quorum and '^w%d+ ' or '^w')
+
+local repeats_own_claim = claimed and stored_fence == own_fence
+local replaces_older_claim = claimed and may_take_over and stored_fence < own_fence
+local replaces_equal_record = written_prefix and value == written_prefix .. data
+
+if free or repeats_own_claim or replaces_older_claim or replaces_equal_record then
+  redis.call('SET', KEYS[1], 'c' .. ARGV[1] .. ' ' .. data, 'PX', lifetime)
   return ''
 end
 return value

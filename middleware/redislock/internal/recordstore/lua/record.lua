@@ -7,7 +7,10 @@
 -- ARGV[1]  the caller's fence
 
 local head = redis.call('GETRANGE', KEYS[1], 0, 20) -- the whole record can be large
-local state, fence = string.match(head, '^([cd])(%d+) ')
-local own = tonumber(ARGV[1])
-fence = tonumber(fence or '')
-local free = head == '' or state == 'd' and fence < own
+local state, fence_digits = string.match(head, '^([cd])(%d+) ')
+local own_fence = tonumber(ARGV[1])
+local stored_fence = tonumber(fence_digits or '') -- nil for a missing or written record
+
+local claimed = state == 'c'
+local dropped = state == 'd'
+local free = head == '' or (dropped and stored_fence < own_fence)

@@ -8,11 +8,16 @@
 
 -- include record.lua
 
-if free or state == 'c' and fence == own then
-  redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3])
+local value, lifetime = ARGV[2], ARGV[3]
+
+local has_own_claim = claimed and stored_fence == own_fence
+if free or has_own_claim then
+  redis.call('SET', KEYS[1], value, 'PX', lifetime)
   return 1
 end
-if not fence and redis.call('GET', KEYS[1]) == ARGV[2] then
+
+local written = not stored_fence
+if written and redis.call('GET', KEYS[1]) == value then
   return 1
 end
 return 0
