@@ -1,4 +1,4 @@
-// Package slotstore keeps the pools of package slots in Redis. lua/sync.lua describes the stored
+// Package slotstore keeps the pools of package slots in Redis. lua/members.lua describes the stored
 // format.
 package slotstore
 
@@ -34,7 +34,9 @@ func (s store) Sync(pool string, u slotpool.Update) (slotpool.Reply, error) {
 	for _, e := range u.Arrivals {
 		arrivals = fmt.Appendf(arrivals, "%016d %s %d,", e.ID, e.Tenant, e.Age.Microseconds())
 	}
-	ctx, env := context.Background(), s.router.Env
+
+	ctx := context.Background()
+	env := s.router.Env
 	c := &node.Call{Op: node.OpSyncSlots, Key: wire.Key(env.Prefix, pool, ":slots"), Build: func(c *node.Call) wire.Command {
 		return syncScript.Command(c.Key, u.Session, u.Seq, u.Acked, u.Known, u.Reset, wire.Millis(u.TTL), wire.Millis(slotpool.Retention),
 			u.Size, u.PerTenant, u.MaxQueue, slotpool.MaxWaiting, holders, leaves, arrivals)
@@ -42,11 +44,17 @@ func (s store) Sync(pool string, u slotpool.Update) (slotpool.Reply, error) {
 	if err := s.router.Renew(ctx, env.Timeouts.Call, u.Until, c, u.Failed); err != nil {
 		return slotpool.Reply{}, wire.Unavailable(err)
 	}
+
 	fields, _ := c.Reply.([]any)
 	if len(fields) != 4 {
 		return slotpool.Reply{}, c.RejectReply(ctx)
 	}
-	return slotpool.Reply{Stale: wire.Int(fields, 0) == 1, Size: int(wire.Int(fields, 1)), Held: parseIDs(fields[2]), Rejected: parseIDs(fields[3])}, nil
+	return slotpool.Reply{
+		Stale:    wire.Int(fields, 0) == 1,
+		Size:     int(wire.Int(fields, 1)),
+		Held:     parseIDs(fields[2]),
+		Rejected: parseIDs(fields[3]),
+	}, nil
 }
 
 func parseIDs(reply any) []uint64 {

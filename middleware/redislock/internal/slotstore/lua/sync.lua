@@ -1,142 +1,71 @@
--- Applies one update of a session, removes expired sessions, and grants the free slots.
--- internal/stores/slotpool/session.go describes the arguments, and memory in pool.go has the same rules.
+-- Applies one update of a session, removes expired sessions, and grants the free slots. A session
+-- is one process, and a ticket is one request for a slot. The steps are at the end of this file.
 --
--- KEYS[1]  sorted set in which every score is 0. The fields of a member are separated by spaces:
---   s <session> <seq> <stale> <size> <per tenant> <updated> <expires> <grants>   a process
---   w <session> <id> <tenant> <arrival>   a waiting ticket
---   q <tenant> <arrival> <session> <id>   the same ticket, in the order of its tenant's queue
---   h <session> <id> <tenant>             a slot that is held
---   u <tenant> <session> <id>             the same slot, by tenant
---   r <position> <tenant>                 the rotation of the tenants that wait
---   t <tenant> <position>                 the same position, by tenant
---   p <tenant> <position>                 a tenant that waits at PerTenant, parked outside the rotation
---   g <time>                              the end of the grace period after a loss of data
--- Times are the server's, in µs. <id>, <arrival> and <position> have 16 digits, so that they sort.
--- With one key, a pool is never evicted or migrated in part, and it needs no counters.
+-- Update in internal/stores/slotpool describes the arguments, and memory there has the same rules.
 --
--- <grants> is "<n>,<id>,<id>...": the number of slots that the session held after its latest update
--- (-1 if unknown), and the tickets that other sessions have granted since.
---
--- The script of release fc3b53a can act on the same pool. Its sessions have no <grants>, it notes no
--- grants, and it ignores parked tenants. So no tenant is parked while such a session exists, and a
--- session gets all its held IDs if <grants> does not add up to its slots.
---
--- ARGV[1..11]  session, seq, acked, known, reset, TTL in ms, retention in ms, Size, PerTenant,
---              MaxQueue, and the limit of all waiting tickets
+-- KEYS[1]      the pool: see members.lua
+-- ARGV[1..11]  see their names below; the TTL and the retention are in ms
 -- ARGV[12]     holders: "<id> <tenant>," for each
 -- ARGV[13]     leaves: "<id>," for each
 -- ARGV[14]     arrivals: "<id> <tenant> <age in µs>," for each
 --
--- Replies {stale, smallest Size, {granted IDs}, {rejected IDs}}.
+-- Replies {APPLIED or STALE, smallest Size, {granted IDs}, {rejected IDs}}. STALE means that entries
+-- of the session may be missing. The process must then send a reset, which lists its whole state.
+--
+-- A session's field <grants> lets the reply list only the new slots. It is "<n>,<id>,<id>...": the
+-- number of slots that the session held after its latest update (-1 if unknown), and the tickets
+-- that other sessions have granted since.
+--
+-- The script of release fc3b53a can act on the same pool. Its sessions have no <grants>, it notes no
+-- grants, and it ignores parked tenants. So no tenant is parked while such a session exists, and a
+-- session gets all its held IDs if <grants> does not add up to its slots.
+
+local APPLIED, STALE = 0, 1
 
 local call, key = redis.call, KEYS[1]
-local session, seq, acked = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
-local known, reset, ttl, retention = ARGV[4] == '1', ARGV[5] == '1', ARGV[6] * 1000, tonumber(ARGV[7])
-local size, per_tenant = tonumber(ARGV[8]), tonumber(ARGV[9])
-local max_queue, max_waiting = tonumber(ARGV[10]), tonumber(ARGV[11])
+local session = ARGV[1]
+local seq = tonumber(ARGV[2]) -- number of this update
+local acked = tonumber(ARGV[3]) -- number of the latest update that Redis has confirmed
+local known = ARGV[4] == '1' -- whether the process has used the pool within the retention
+local reset = ARGV[5] == '1'
+local ttl = ARGV[6] * 1000
+local retention = tonumber(ARGV[7])
+local size, per_tenant = tonumber(ARGV[8]), tonumber(ARGV[9]) -- slots of the pool, and of one tenant
+local max_queue, max_waiting = tonumber(ARGV[10]), tonumber(ARGV[11]) -- waiting tickets of one tenant, and of all
+local holders, leaves, arrivals = ARGV[12], ARGV[13], ARGV[14]
+
 local time = call('TIME')
 local now = time[1] * 1000000 + time[2]
 
--- A session with waiting tickets polls. After max_silence it is probably dead, and its tickets
--- would take slots that nobody uses.
-local max_silence, grace = 1000000, math.min(ttl, 2000000)
+-- include members.lua
 
-local function digits(n) return string.format('%016d', n) end
-local function join(...) return table.concat({...}, ' ') end
-local function add(member, twin) call('ZADD', key, 0, member, 0, twin or member) end
-local function remove(...) call('ZREM', key, ...) end
-local function count(prefix) return call('ZLEXCOUNT', key, '(' .. prefix .. ' ', '(' .. prefix .. '!') end
-
-local function list(prefix, limit)
-  return call('ZRANGE', key, '(' .. prefix .. ' ', '(' .. prefix .. '!', 'BYLEX', 'LIMIT', 0, limit or -1)
-end
-
-local function first(prefix) return list(prefix, 1)[1] end
-
--- fields returns the fields of a member after its kind.
-local function fields(member)
-  local all = {}
-  for field in string.gmatch(member, ' (%S+)') do all[#all + 1] = field end
-  return unpack(all)
-end
-
-local function place(tenant, position) add(join('r', position, tenant), join('t', tenant, position)) end
-
--- Positions follow the clock, so that they also come after the positions of parked tenants.
-local last_position = now
-local function join_rotation(tenant)
-  if first(join('t', tenant)) or first(join('p', tenant)) then return end
-  local last = call('ZRANGE', key, '(r!', '(r ', 'BYLEX', 'REV', 'LIMIT', 0, 1)[1]
-  last_position = math.max(last_position, last and tonumber((fields(last))) or 0) + 1
-  place(tenant, digits(last_position))
-end
-
--- unpark removes a list of "p" members. The tenants that still wait return to their positions.
-local function unpark(members)
-  for _, member in ipairs(members) do
-    local tenant, position = fields(member)
-    remove(member)
-    if first(join('q', tenant)) and not first(join('t', tenant)) then place(tenant, position) end
-  end
-end
-
-local function leave_rotation(tenant)
-  local member = first(join('t', tenant))
-  if member then remove(member, join('r', select(2, fields(member)), tenant)) end
-end
-
-local function hold(owner, id, tenant) add(join('h', owner, id, tenant), join('u', tenant, owner, id)) end
-
--- release removes a list of "h" members.
-local function release(members)
-  for _, member in ipairs(members) do
-    local owner, id, tenant = fields(member)
-    remove(member, join('u', tenant, owner, id))
-    unpark(list(join('p', tenant)))
-  end
-end
-
--- dequeue removes a list of "w" members, and returns their number.
-local function dequeue(members)
-  for _, member in ipairs(members) do
-    local owner, id, tenant, arrival = fields(member)
-    remove(member, join('q', tenant, arrival, owner, id))
-    if not first(join('q', tenant)) then
-      leave_rotation(tenant)
-      unpark(list(join('p', tenant)))
-    end
-  end
-  return #members
-end
-
-local function remove_entries(owner)
-  release(list(join('h', owner)))
-  dequeue(list(join('w', owner)))
-end
-
--- grant gives each free slot to the first tenant that is below PerTenant, and returns the number
--- of slots that stay free. If that tenant has more waiting tickets, it moves to the end.
 local may_park = true
-local skipped = 'r ' -- without parking, the tenants up to this member are at their limit
+local skipped = ROTATION .. ' ' -- without parking, the tenants up to this member are at their limit
 local granted = {} -- lists of IDs, by session
+
+-- grant gives each free slot to the first tenant in the rotation that is below per_tenant, and returns
+-- the number of slots that stay free. If that tenant has more waiting tickets, it moves to the end.
+-- A tenant at its limit is parked outside the rotation, so that later calls need not skip it.
 local function grant(free)
   while free > 0 do
-    local next = call('ZRANGE', key, '(' .. skipped, '(r!', 'BYLEX', 'LIMIT', 0, 1)[1]
+    local next = call('ZRANGE', key, '(' .. skipped, '(' .. ROTATION .. '!', 'BYLEX', 'LIMIT', 0, 1)[1]
     if not next then break end
+
     local position, tenant = fields(next)
-    local at_limit = per_tenant < size and count(join('u', tenant)) >= per_tenant
+    local at_limit = per_tenant < size and count(join(HELD_BY_TENANT, tenant)) >= per_tenant
     if at_limit and may_park then
-      remove(next, join('t', tenant, position))
-      add(join('p', tenant, position))
+      remove(next, join(ROTATION_BY_TENANT, tenant, position))
+      add(join(PARKED, tenant, position))
     elseif at_limit then
       skipped = next
     else
-      local queue = list(join('q', tenant), 2)
+      local queue = list(join(WAITING_BY_TENANT, tenant), 2)
       local _, arrival, owner, id = fields(queue[1])
-      remove(queue[1], join('w', owner, id, tenant, arrival))
+      remove(queue[1], join(WAITING, owner, id, tenant, arrival))
       hold(owner, id, tenant)
       granted[owner] = granted[owner] or {}
       table.insert(granted[owner], id)
+
       leave_rotation(tenant)
       if queue[2] then join_rotation(tenant) end
       free = free - 1
@@ -145,112 +74,179 @@ local function grant(free)
   return free
 end
 
+-- sweep_sessions removes the other sessions that have expired, and lowers size and per_tenant to
+-- the smallest limits of the rest. It returns the time at which the last session expires, and the
+-- SESSION members in which grants must be noted, by session.
+local function sweep_sessions(sessions)
+  -- A session with waiting tickets polls. After max_silence it is probably dead, and its tickets
+  -- would take slots that nobody uses. It keeps the slots that it holds until it expires.
+  local max_silence = 1000000
+
+  local last_expiry = now + ttl
+  local expired_per_tenant = per_tenant
+  local noting = {}
+  for _, member in ipairs(sessions) do
+    local other, other_seq, _, other_size, other_per_tenant, updated, expires, grants = fields(member)
+    if other ~= session then
+      if not grants then may_park = false end
+
+      if tonumber(expires) <= now then
+        remove(member)
+        remove_entries(other)
+        expired_per_tenant = math.min(expired_per_tenant, tonumber(other_per_tenant))
+      else
+        size = math.min(size, tonumber(other_size))
+        per_tenant = math.min(per_tenant, tonumber(other_per_tenant))
+        last_expiry = math.max(last_expiry, tonumber(expires))
+
+        local dropped = 0
+        if now - updated > max_silence then dropped = dequeue(list(join(WAITING, other))) end
+        if dropped > 0 then
+          local marked_stale = join(SESSION, other, other_seq, 1, other_size, other_per_tenant, updated, expires)
+          remove(member)
+          add(marked_stale .. (grants and ' -1' or ''))
+        elseif grants then
+          noting[other] = member
+        end
+      end
+    end
+  end
+
+  local limit_has_risen = expired_per_tenant < per_tenant
+  if not may_park or limit_has_risen then unpark(list(PARKED)) end
+  return last_expiry, noting
+end
+
+-- update_grace_period starts or ends the grace period, and reports whether it is running. After a
+-- loss of data, no slot is granted until the running holders have had time to register again.
+local function update_grace_period(data_lost)
+  local max_grace = 2000000
+  local member = first(GRACE)
+  if data_lost then
+    if member then remove(member) end
+    add(join(GRACE, digits(now + math.min(ttl, max_grace))))
+    return true
+  end
+
+  if member and tonumber((fields(member))) <= now then
+    remove(member)
+    return false
+  end
+  return member ~= nil
+end
+
+-- noted_grants returns the IDs that other sessions have granted to this session since its previous
+-- update, or nil if some are unknown.
+local function noted_grants(grants)
+  local ids = {}
+  for field in string.gmatch(grants or '-1', '[^,]+') do ids[#ids + 1] = tonumber(field) end
+  local held_before = table.remove(ids, 1)
+
+  local adds_up = held_before >= 0 and held_before + #ids == count(join(HELD, session))
+  return adds_up and ids or nil
+end
+
+-- admit queues each arrival and grants it a slot if possible. It returns the IDs that found a full
+-- queue. For a repeated update, it only finds the IDs that the first attempt has rejected.
+local function admit(free, repeated)
+  local rejected = {}
+  for id, tenant, age in string.gmatch(arrivals, '(%d+) (%w+) (%d+),') do
+    if repeated then
+      local admitted = first(join(WAITING, session, id)) or first(join(HELD, session, id))
+      if not admitted then rejected[#rejected + 1] = tonumber(id) end
+    elseif count(join(WAITING_BY_TENANT, tenant)) >= max_queue or count(WAITING_BY_TENANT) >= max_waiting then
+      rejected[#rejected + 1] = tonumber(id)
+    else
+      local arrival = digits(now - age)
+      add(join(WAITING, session, id, tenant, arrival), join(WAITING_BY_TENANT, tenant, arrival, session, id))
+      join_rotation(tenant)
+      free = grant(free)
+    end
+  end
+  return rejected
+end
+
+-- The shorter steps are not functions, because Redis creates each function again for each call.
+
 -- A server with full memory must still renew and release slots. It lets a script continue if the
 -- first write is a deletion.
 remove('')
 
-local sessions, own_member = list('s'), first(join('s', session))
-local own_seq, stale, own_grants = 0, true, nil
+-- 1. Renew this session. It is stale if it is new or has missed an update, until it sends a reset.
+local sessions = list(SESSION)
+local own_member = first(join(SESSION, session))
+local stored_seq = 0
+local stale = true
+local own_grants
 if own_member then
-  local _, stored_seq, stored_stale, _, _, _, _, grants = fields(own_member)
-  own_seq, stale, own_grants = tonumber(stored_seq), stored_stale == '1', grants
-  if own_seq > seq then return {1, size, {}, {}} end -- the process has abandoned this update
+  local _, seq_field, stale_field, _, _, _, _, grants = fields(own_member)
+  stored_seq = tonumber(seq_field)
+  if stored_seq > seq then return {STALE, size, {}, {}} end -- a later update has overtaken this one
+
+  stale = stale_field == '1'
+  own_grants = grants
   remove(own_member)
 end
-local repeated = own_seq == seq
+
+local repeated = stored_seq == seq
+local missed_update = stored_seq < seq - 1
 if reset and not repeated then
   stale = false
-elseif own_seq < seq - 1 then
+elseif missed_update then
   stale = true
 end
-local own_fields = join('s', session, ARGV[2], stale and 1 or 0, size, per_tenant, digits(now), digits(now + ttl))
-add(join(own_fields, -1))
 
-local last_expiry, expired_per_tenant = now + ttl, per_tenant
-local noting = {} -- the "s" members that have <grants>, by session
-for _, member in ipairs(sessions) do
-  local other, other_seq, _, other_size, other_per_tenant, updated, expires, grants = fields(member)
-  if other ~= session and not grants then may_park = false end
-  if other ~= session and tonumber(expires) <= now then
-    remove(member)
-    remove_entries(other)
-    expired_per_tenant = math.min(expired_per_tenant, tonumber(other_per_tenant))
-  elseif other ~= session then
-    size, per_tenant = math.min(size, tonumber(other_size)), math.min(per_tenant, tonumber(other_per_tenant))
-    last_expiry = math.max(last_expiry, tonumber(expires))
-    if now - updated > max_silence and dequeue(list(join('w', other))) > 0 then
-      remove(member)
-      add(join('s', other, other_seq, 1, other_size, other_per_tenant, updated, expires) .. (grants and ' -1' or ''))
-    elseif grants then
-      noting[other] = member
-    end
-  end
-end
-if not may_park or expired_per_tenant < per_tenant then unpark(list('p')) end
+local own_fields = join(SESSION, session, ARGV[2], stale and 1 or 0, size, per_tenant, digits(now), digits(now + ttl))
+local with_unknown_grants = own_fields .. ' -1'
+add(with_unknown_grants)
+
+-- 2. Remove dead sessions, and detect whether Redis has lost data in a restart or a failover.
+local last_expiry, noting = sweep_sessions(sessions)
 call('PEXPIRE', key, string.format('%d', math.floor((last_expiry - now) / 1000) + retention))
 
--- After a loss of data, no slot is granted until the running holders have registered again.
-local pause = first('g')
-local lost = acked > own_seq or known and #sessions == 0
-if pause and (lost or tonumber((fields(pause))) <= now) then
-  remove(pause)
-  pause = nil
-end
-if lost then
-  pause = join('g', digits(now + grace))
-  add(pause)
-end
-if stale then return {1, size, {}, {}} end
+local lost_update = acked > stored_seq
+local lost_pool = known and #sessions == 0
+local in_grace = update_grace_period(lost_update or lost_pool)
+if stale then return {STALE, size, {}, {}} end
 
--- earlier holds the IDs that were granted between the two updates, or is nil if some are unknown.
-local earlier = {}
-if not reset then
-  for field in string.gmatch(own_grants or '-1', '[^,]+') do earlier[#earlier + 1] = tonumber(field) end
-  local reported = table.remove(earlier, 1)
-  if reported < 0 or reported + #earlier ~= count(join('h', session)) then earlier = nil end
-end
-
+-- 3. Apply the holders and the leaves, once. noted_grants comes first, because it counts the slots.
+local new_ids = reset and {} or noted_grants(own_grants)
 if not repeated then
   if reset then remove_entries(session) end
-  for id, tenant in string.gmatch(ARGV[12], '(%d+) (%w+),') do hold(session, id, tenant) end
-  for id in string.gmatch(ARGV[13], '(%d+),') do
-    release(list(join('h', session, id)))
-    dequeue(list(join('w', session, id)))
+  for id, tenant in string.gmatch(holders, '(%d+) (%w+),') do hold(session, id, tenant) end
+  for id in string.gmatch(leaves, '(%d+),') do
+    release(list(join(HELD, session, id)))
+    dequeue(list(join(WAITING, session, id)))
   end
 end
 
-local free, rejected = grant(pause and 0 or size - count('h')), {}
-for id, tenant, age in string.gmatch(ARGV[14], '(%d+) (%w+) (%d+),') do
-  if repeated then
-    if not first(join('w', session, id)) and not first(join('h', session, id)) then
-      rejected[#rejected + 1] = tonumber(id)
-    end
-  elseif count(join('q', tenant)) >= max_queue or count('q') >= max_waiting then
-    rejected[#rejected + 1] = tonumber(id)
-  else
-    local arrival = digits(now - age)
-    add(join('w', session, id, tenant, arrival), join('q', tenant, arrival, session, id))
-    join_rotation(tenant)
-    free = grant(free)
-  end
-end
+-- 4. Grant the free slots, first to the tickets that already wait, and then to the arrivals.
+local free = 0
+if not in_grace then free = grant(size - count(HELD)) end
+local rejected = admit(free, repeated)
+
+-- 5. Store <grants>. The reply to a repeated update may reach nobody, so this session's <grants>
+-- then stays unknown, and the next reply lists all its slots too.
 for owner, ids in pairs(granted) do
   if noting[owner] then
     remove(noting[owner])
     add(noting[owner] .. ',' .. table.concat(ids, ','))
   end
 end
-
--- The reply to a repeated update may reach nobody, so the next reply is also complete.
 if not repeated then
-  add(join(own_fields, count(join('h', session))))
-  remove(join(own_fields, -1))
+  add(join(own_fields, count(join(HELD, session))))
+  remove(with_unknown_grants)
 end
-local held = not repeated and earlier
-if held then
-  for _, id in ipairs(granted[session] or {}) do held[#held + 1] = tonumber(id) end
-else
-  held = {}
-  for i, member in ipairs(list(join('h', session))) do held[i] = tonumber((select(2, fields(member)))) end
+
+-- 6. Reply with the session's new slots. If those are uncertain, reply with all its slots.
+if new_ids and not repeated then
+  for _, id in ipairs(granted[session] or {}) do new_ids[#new_ids + 1] = tonumber(id) end
+  return {APPLIED, size, new_ids, rejected}
 end
-return {0, size, held, rejected}
+
+local all_ids = {}
+for i, member in ipairs(list(join(HELD, session))) do
+  local _, id = fields(member)
+  all_ids[i] = tonumber(id)
+end
+return {APPLIED, size, all_ids, rejected}
