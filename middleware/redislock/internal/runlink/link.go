@@ -81,9 +81,15 @@ func (l *link) deliver(run, text string) {
 	l.mu.Lock()
 	receivers := l.receivers
 	l.mu.Unlock()
+
 	_, work, ok := inbox.ParseToken(run)
+	if !ok || len(receivers) == 0 {
+		return
+	}
+
 	m := runs.Message{Run: run, Text: text}
-	if ok && len(receivers) > 0 && !slices.ContainsFunc(receivers, func(r runs.Receiver) bool { return r.Receive(m, work) }) {
+	received := slices.ContainsFunc(receivers, func(r runs.Receiver) bool { return r.Receive(m, work) })
+	if !received {
 		receivers[0].Refuse(m)
 	}
 }
@@ -110,6 +116,7 @@ func (s *stream) Append(ctx context.Context, entries []runs.Entry, from uint64, 
 			p.PExpire(ctx, s.key, life)
 			return nil
 		})
+
 		for _, cmd := range cmds {
 			// An entry that an earlier attempt has appended is not a failure.
 			if err := cmd.Err(); err != nil && !redis.HasErrorPrefix(err, "The ID specified in XADD is equal or smaller") {
@@ -132,6 +139,7 @@ func (s *stream) Read(ctx context.Context, after uint64, wait time.Duration) (en
 	if err != nil || len(reply) == 0 {
 		return nil, err
 	}
+
 	for _, m := range reply[0].Messages {
 		digits, _, _ := strings.Cut(m.ID, "-")
 		number, err := strconv.ParseUint(digits, 10, 64)
@@ -149,15 +157,18 @@ func (s *stream) Read(ctx context.Context, after uint64, wait time.Duration) (en
 func (s *stream) do(ctx context.Context, timeout time.Duration, send func(context.Context, *node.Server) error) (err error) {
 	ctx, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	if s.server == nil {
 		s.server, err = s.router.Locate(ctx, s.key)
 		if err != nil {
 			return err
 		}
 	}
+
 	env := s.router.Env
 	for retried := false; !env.Closed(); retried = true {
-		switch err = send(ctx, s.server); {
+		err = send(ctx, s.server)
+		switch {
 		case err == nil:
 			return nil
 		case env.Closed():
@@ -166,12 +177,15 @@ func (s *stream) do(ctx context.Context, timeout time.Duration, send func(contex
 			s.server.WarnOnce("streams", fmt.Errorf("streams: %w: equal requests in different processes cannot share a response; allow XADD, XREAD and PUBLISH", err))
 		}
 		s.server.CheckFailover(err)
-		if (retried && !wire.IsRedirect(err)) || ctx.Err() != nil {
+
+		mayRetry := !retried || wire.IsRedirect(err)
+		if !mayRetry || ctx.Err() != nil {
 			if wire.IsUnreachable(err) || wire.IsLocal(err) { // the backlog after a stall fills the pool
 				return wire.Unavailable(err)
 			}
 			return err
 		}
+
 		s.server = s.router.Next(s.key, s.server, err)
 		if retried {
 			if err := env.Sleep(ctx, base.Jitter(route.RedirectPause), nil); err != nil {

@@ -51,10 +51,27 @@ func (s logStore) do(ctx context.Context, op node.Op, key string, build node.Bui
 
 func (s logStore) maxWait() time.Duration { return max(maxQueueWait, s.router.Env.Timeouts.Call) }
 
-// The queue of a call depends on whether a request waits for it.
-var (
-	writeOps = map[bool]node.Op{true: node.OpAwaitedWrite, false: node.OpPeriodicWrite}
-	checkOps = map[bool]node.Op{true: node.OpAwaitedCheck, false: node.OpPeriodicCheck}
+// writeOp selects the queue of a write. awaited means that a request waits for the write. Such
+// writes have their own queue, so that the periodic writes of all streams do not delay them.
+func writeOp(awaited bool) node.Op {
+	if awaited {
+		return node.OpAwaitedWrite
+	}
+	return node.OpPeriodicWrite
+}
+
+// checkOp is like writeOp for a check for a Stop.
+func checkOp(awaited bool) node.Op {
+	if awaited {
+		return node.OpAwaitedCheck
+	}
+	return node.OpPeriodicCheck
+}
+
+// Replies of append.lua.
+const (
+	appendFoundGap    int64 = -1
+	appendFoundReader int64 = 1
 )
 
 func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (read bool, err error) {
@@ -66,13 +83,15 @@ func (s logStore) Append(ctx context.Context, id runs.LogID, u runs.Update) (rea
 	for _, data := range u.Entries {
 		args = append(args, data)
 	}
-	op := writeOps[u.Open || u.Running == 0]
-	c := &node.Call{Op: op, Key: stream, Build: func(*node.Call) wire.Command { return appendScript.Command(args...) }}
+
+	endsRun := u.Running == 0
+	awaited := u.Open || endsRun
+	c := &node.Call{Op: writeOp(awaited), Key: stream, Build: func(*node.Call) wire.Command { return appendScript.Command(args...) }}
 	err = s.router.Renew(ctx, s.maxWait(), u.Until, c, func(error) bool { return !u.Until.IsZero() })
-	if c.Reply == int64(-1) {
+	if c.Reply == appendFoundGap {
 		return false, runs.ErrGap
 	}
-	return c.Reply == int64(1), err
+	return c.Reply == appendFoundReader, err
 }
 
 func (s logStore) Latest(ctx context.Context, owner runs.Owner) (run string, err error) {
@@ -111,6 +130,7 @@ func (s logStore) read(ctx context.Context, stream, marker, after string) (runs.
 	if len(fields) < 2 {
 		return runs.Page{}, c.RejectReply(ctx)
 	}
+
 	page := runs.Page{Running: wire.Int(fields, 0) == 1, More: wire.Int(fields, 1) == 1}
 	for _, field := range fields[2:] {
 		data, _ := field.(string)
@@ -144,7 +164,7 @@ func (s logStore) Stop(ctx context.Context, id runs.MessageID, keep time.Duratio
 
 func (s logStore) Stopped(ctx context.Context, id runs.MessageID, awaited bool) (bool, error) {
 	key, _ := s.stopKeys(id)
-	stops, err := s.get(ctx, checkOps[awaited], key)
+	stops, err := s.get(ctx, checkOp(awaited), key)
 	return strings.Contains(stops, id.Name+" "), err
 }
 
@@ -165,20 +185,24 @@ type holding struct {
 
 func (h *holding) Renew() (notified bool, err error) {
 	stops, holder := h.store.stopKeys(h.id)
-	first := h.inbox == nil
-	c, err := h.store.do(context.Background(), writeOps[first], stops, func(c *node.Call) wire.Command {
+	awaited := h.inbox == nil // the request waits only for the first call
+	c, err := h.store.do(context.Background(), writeOp(awaited), stops, func(c *node.Call) wire.Command {
 		if h.inbox != c.Server.Inbox {
 			h.inbox.Unregister(h.token)
 			h.inbox = c.Server.Inbox
 		}
 		status, _ := h.inbox.Await(h.token, &h.recipient)
+		notified = status == inbox.Up
+
 		address := " " + h.token
-		if notified = status == inbox.Up; notified {
+		if notified {
 			address = h.inbox.Channel + address
 		}
 		return holdScript.Command(stops, holder, h.id.Name, address, wire.Millis(h.ttl))
 	})
-	if c.Reply == int64(1) {
+
+	stopped := c.Reply == int64(1)
+	if stopped {
 		h.recipient.OnInterrupt()
 	}
 	return notified && err == nil, err
