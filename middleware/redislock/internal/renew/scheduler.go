@@ -152,11 +152,14 @@ func (s *Scheduler[L]) run() {
 func (s *Scheduler[L]) dispatch(now time.Time) (lost []L, idle time.Duration, closed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	// Keep the planned time even if its lease is gone. Otherwise each short lease would
 	// wake the scheduler again.
-	if idle = s.nextWake.Sub(now); idle <= 0 {
+	idle = s.nextWake.Sub(now)
+	if idle <= 0 {
 		idle = math.MaxInt64
 	}
+
 	var servers []*node.Server // servers with newly queued leases
 	for s.leases.Len() > 0 {
 		lease := s.leases.items[0]
@@ -170,6 +173,7 @@ func (s *Scheduler[L]) dispatch(now time.Time) (lost []L, idle time.Duration, cl
 			lost = append(lost, lease)
 			continue
 		}
+
 		// A lease that is almost due joins the round trip of one that is due.
 		wait := st.Due.Sub(now)
 		joins := len(servers) > 0 && wait < st.TTL/100
@@ -177,6 +181,7 @@ func (s *Scheduler[L]) dispatch(now time.Time) (lost []L, idle time.Duration, cl
 			idle = wait
 			break
 		}
+
 		srv := s.config.Locate(lease)
 		if s.queues[srv] == nil {
 			s.queues[srv] = &queue[L]{leaseHeap: leaseHeap[L]{key: byExpiry}}
@@ -188,6 +193,7 @@ func (s *Scheduler[L]) dispatch(now time.Time) (lost []L, idle time.Duration, cl
 		}
 		s.reschedule(st, st.Until)
 	}
+
 	// New senders start even if others are running, because those may be stuck.
 	for _, srv := range servers {
 		q := s.queues[srv]
@@ -196,6 +202,7 @@ func (s *Scheduler[L]) dispatch(now time.Time) (lost []L, idle time.Duration, cl
 			s.running.Go(func() { s.send(srv) })
 		}
 	}
+
 	s.nextWake = now.Add(idle)
 	return lost, idle, s.closed
 }
@@ -222,6 +229,7 @@ func (s *Scheduler[L]) renew(srv *node.Server, r renewal[L]) {
 	defer stop()
 	wait, cancel := lag.WithTimeout(limit, timeout)
 	defer cancel()
+
 	replies := make(chan []Status, 1)
 	s.running.Go(func() { replies <- s.config.Extend(srv, r.batch, timeout, r.until) })
 	select {
@@ -247,17 +255,22 @@ func (s *Scheduler[L]) finishAll(r renewal[L], statuses []Status, finish func(*S
 func (s *Scheduler[L]) nextRenewal(srv *node.Server) (r renewal[L]) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	q := s.queues[srv]
 	for q.Len() > 0 && len(r.batch) < wire.MaxBatch {
-		if lease := heap.Pop(q).(L); lease.state().scheduled() {
-			lease.state().sending = make(chan struct{})
-			r.batch, r.until = append(r.batch, lease), lease.state().Until
+		lease := heap.Pop(q).(L)
+		if st := lease.state(); st.scheduled() {
+			st.sending = make(chan struct{})
+			r.batch = append(r.batch, lease)
+			r.until = st.Until
 		}
 	}
 	if len(r.batch) > 0 {
-		r.sent, r.maxWait = time.Now(), r.batch[0].state().maxRenewalWait()
+		r.sent = time.Now()
+		r.maxWait = r.batch[0].state().maxRenewalWait()
 		return r
 	}
+
 	q.senders--
 	if q.senders == 0 {
 		delete(s.queues, srv)
@@ -288,10 +301,13 @@ func (s *Scheduler[L]) applyLateReply(st *State, sent time.Time, status Status) 
 
 // The following methods must be called with s.mu held.
 
-// apply never revives an expired lease.
-func (s *Scheduler[L]) apply(st *State, sent time.Time, status Status) (lost bool) {
+// updateValidity extends the lease or marks it as lost. It never revives a lost or expired lease.
+func (st *State) updateValidity(sent time.Time, status Status) {
+	if st.Lost != nil {
+		return
+	}
+
 	switch {
-	case st.Lost != nil:
 	case !time.Now().Before(st.Until):
 		st.Lost = lock.ErrExpired
 	case status == Taken:
@@ -304,6 +320,12 @@ func (s *Scheduler[L]) apply(st *State, sent time.Time, status Status) (lost boo
 			heap.Fix(st.queue, st.readyIndex-1)
 		}
 	}
+}
+
+// apply records the result of a renewal, and schedules the next one.
+func (s *Scheduler[L]) apply(st *State, sent time.Time, status Status) (lost bool) {
+	st.updateValidity(sent, status)
+
 	switch {
 	case !st.scheduled(): // Remove or dispatch has taken the lease in the meantime
 		return false
@@ -317,6 +339,7 @@ func (s *Scheduler[L]) apply(st *State, sent time.Time, status Status) (lost boo
 	default:
 		s.reschedule(st, st.NextRenewal(sent))
 	}
+
 	if status == Interrupted {
 		st.Cancel(lock.ErrInterrupted) // under the mutex, so that a release cannot set its cause first
 	}
