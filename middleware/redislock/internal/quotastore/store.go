@@ -65,7 +65,8 @@ func NewQuorum(q *route.Quorum, failed *pending.Queue) reservations.ScopedStore 
 		seen[addr]++ // all failover clients have the same address
 		names[i] = fmt.Sprint(addr, " ", seen[addr], " ")
 	}
-	return store{func(subject string) (best *route.Router) {
+
+	routerFor := func(subject string) (best *route.Router) {
 		var highest uint64
 		for i, name := range names {
 			sum := sha256.Sum256([]byte(name + subject))
@@ -74,7 +75,8 @@ func NewQuorum(q *route.Quorum, failed *pending.Queue) reservations.ScopedStore 
 			}
 		}
 		return best
-	}, failed, &degrade.Reporter{Observer: q.Env.Observe}, quotaSuffix, new(sync.Map)}
+	}
+	return store{routerFor, failed, &degrade.Reporter{Observer: q.Env.Observe}, quotaSuffix, new(sync.Map)}
 }
 
 func (s store) In(ns reservations.Namespace) reservations.ScopedStore {
@@ -124,16 +126,19 @@ func (s store) reserve(ctx context.Context, op node.Op, subject string, r reserv
 	for _, limit := range r.Limits {
 		args = append(args, kindCodes[limit.Kind], limit.Name, limit.N, encodeWindow(limit))
 	}
+
 	c, err := s.do(ctx, op, subject, command(reserveScript, args...))
 	if err == nil {
 		reply, err = parseReply(c.Reply, len(r.Limits))
 	}
+
 	if op == node.OpReserve && c.Uncertain { // an attempt that got no reply may still make the reservation
 		s.noteInTransit(subject, r.ID)
 		if err != nil || reply.Denied >= 0 {
 			c.Server.CleanUp(c.Key, node.StoreCleanupTime, s.settleCommand(r.ID, cancelled))
 		}
 	}
+
 	if c.RefusedPermanently() {
 		err = fmt.Errorf("%w: %w", reservations.ErrRefused, err)
 	}
@@ -159,11 +164,13 @@ func (s store) settle(ctx context.Context, subject string, build node.BuildFunc)
 		}
 		return nil
 	}
+
 	problems := cmp.Or(guard.From(ctx).Problems, s.problems)
 	if c.RefusedPermanently() {
 		problems.ReportInBackground(chargeLost, fmt.Errorf("check the ACL and the version of Redis: %w", err))
 		return err
 	}
+
 	s.pending.Add(pending.Write{
 		Size: len(subject),
 		Try: func() error {
