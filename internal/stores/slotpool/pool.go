@@ -90,8 +90,10 @@ func (p *Pool) Acquire(ctx context.Context, r Request) (*Ticket, error) {
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
+
 	p.checkSize(ctx)
 	t := p.enter(r)
+
 	// The timer starts after the queue has responded, because a slow store is not a lack of capacity.
 	var timeout <-chan time.Time
 	for {
@@ -208,19 +210,23 @@ func NewRegistry(store Store, observer lock.Observer) *Registry {
 func (r *Registry) Pool(name string, limits Limits) (*Pool, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if p := r.pools[name]; p != nil {
 		if p.limits != limits {
 			return nil, fmt.Errorf("this Locker already has the pool %q with %+v: use the same limits or another Name", name, p.limits)
 		}
 		return p, nil
 	}
+
 	p := &Pool{Stats: &telemetry.Pool{Name: name}, limits: limits, queue: &memory{limits: limits, tenants: make(map[string]*tenant)}}
 	p.Stats.Size.Store(int64(limits.Size))
 	if r.store != nil {
 		p = &Pool{Stats: p.Stats, Fallback: p, limits: limits, problems: &degrade.Reporter{Observer: r.observer}}
 		s := &session{pool: p, registry: r, id: rand.Text(), wake: make(chan struct{}, 1), tickets: make(map[uint64]*Ticket)}
-		p.queue, r.sessions = s, append(r.sessions, s)
+		p.queue = s
+		r.sessions = append(r.sessions, s)
 	}
+
 	if r.pools == nil {
 		r.pools = make(map[string]*Pool)
 	}

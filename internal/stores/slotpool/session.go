@@ -53,8 +53,12 @@ func (s *session) add(t *Ticket) {
 		t.reject(errClosed)
 		return
 	}
+
 	s.lastID++
-	t.id, s.tickets[s.lastID], s.unsent = s.lastID, t, append(s.unsent, t)
+	t.id = s.lastID
+	s.tickets[t.id] = t
+	s.unsent = append(s.unsent, t)
+
 	if s.ttl == 0 {
 		s.registry.running.Go(s.run)
 	}
@@ -82,32 +86,54 @@ func (s *session) run() {
 		s.checkExpiry()
 	})
 	defer expiry.Stop()
+
 	mu.Lock()
 	defer mu.Unlock()
 	for {
-		sent, ttl, last := time.Now(), s.ttl, s.closed
-		u := s.nextUpdate()
-		u.Until, u.Failed = s.validUntil, s.attemptFailed
-		mu.Unlock()
-		reply, err := s.registry.store.Sync(s.pool.Stats.Name, u)
-		mu.Lock()
-		s.checkExpiry() // a paused process can get here before its timer fires
-		// A tenth of the TTL is left for holders to stop, and for other processes to take the slots.
-		err = s.apply(u, sent, sent.Add(ttl-ttl/10), reply, err)
+		sent := time.Now()
+		closedBeforeUpdate := s.closed
+		err := s.sendUpdate(sent)
 		expiry.Reset(time.Until(s.validUntil))
 
-		flushed := s.inSync && len(s.leaves) == 0
-		switch {
-		case s.closed && flushed, last && err != nil, len(s.tickets) == 0 && (flushed || time.Since(s.emptySince) > s.ttl):
-			s.ttl = 0
+		failed := err != nil
+		flushed := s.inSync && len(s.leaves) == 0 // the Store has removed every ticket that has ended
+
+		closedCleanly := s.closed && flushed
+		finalUpdateFailed := closedBeforeUpdate && failed // Close must not wait for the end of an outage
+		// After one TTL the Store drops the session itself, so unsent leaves no longer matter.
+		idle := len(s.tickets) == 0 && (flushed || time.Since(s.emptySince) > s.ttl)
+		if closedCleanly || finalUpdateFailed || idle {
+			s.ttl = 0 // makes add start run again
 			return
-		case s.closed, err == nil && (!flushed || len(s.unsent) > 0):
-		case s.pool.waiting > 0, err != nil:
+		}
+
+		moreToSend := !failed && (!flushed || len(s.unsent) > 0)
+		switch {
+		case s.closed || moreToSend:
+			continue // without a pause
+		case s.pool.waiting > 0 || failed:
 			s.sleep(pollInterval)
-		default:
+		default: // no request waits, and the holders need only the next renewal
 			s.sleep(min(renewInterval, s.ttl/3) - time.Since(sent))
 		}
 	}
+}
+
+// sendUpdate sends the next Update and applies its result. It releases pool.mu while it waits for
+// the Store, so tickets can change and the session can be closed in that time.
+func (s *session) sendUpdate(sent time.Time) error {
+	// A tenth of the TTL is left for holders to stop, and for other processes to take the slots.
+	validUntil := sent.Add(s.ttl - s.ttl/10)
+	u := s.nextUpdate()
+	u.Until = s.validUntil
+	u.Failed = s.attemptFailed
+
+	s.pool.mu.Unlock()
+	reply, err := s.registry.store.Sync(s.pool.Stats.Name, u)
+	s.pool.mu.Lock()
+
+	s.checkExpiry() // a paused process can get here before its timer fires
+	return s.apply(u, sent, validUntil, reply, err)
 }
 
 // sleep releases pool.mu for d, or until the next change.
@@ -122,15 +148,18 @@ func (s *session) nextUpdate() Update {
 	case <-s.wake: // this Update includes the change
 	default:
 	}
+
 	now := time.Now()
 	s.seq++
 	u := Update{Limits: s.pool.limits, Session: s.id, Seq: s.seq, TTL: s.ttl - s.ttl/20, Known: now.Sub(s.ackedAt) < Retention}
 	if now.Before(s.validUntil) {
 		u.Acked = s.acked
 	}
+
 	u.Reset = !s.inSync || u.Acked == 0
 	if u.Reset {
-		s.unsent, s.leaves = nil, nil
+		s.unsent = nil
+		s.leaves = nil
 		for _, id := range slices.Sorted(maps.Keys(s.tickets)) {
 			if t := s.tickets[id]; t.holds() {
 				u.Holders = append(u.Holders, Entry{ID: id, Tenant: t.tenant})
@@ -139,6 +168,7 @@ func (s *session) nextUpdate() Update {
 			}
 		}
 	}
+
 	u.Leaves = takeBatch(&s.leaves)
 	for _, t := range takeBatch(&s.unsent) {
 		if t.ended {
@@ -157,7 +187,8 @@ func (s *session) nextUpdate() Update {
 
 func takeBatch[T any](list *[]T) (batch []T) {
 	n := min(len(*list), maxBatch)
-	batch, *list = (*list)[:n], (*list)[n:]
+	batch = (*list)[:n]
+	*list = (*list)[n:]
 	return batch
 }
 
@@ -171,12 +202,17 @@ func (s *session) apply(u Update, sent, validUntil time.Time, reply Reply, err e
 	if err != nil {
 		s.rejectWaiting(err)
 	}
+
 	s.inSync = err == nil && !reply.Stale
 	if !s.inSync {
 		return err
 	}
-	s.acked, s.ackedAt, s.validUntil = u.Seq, sent, validUntil
+
+	s.acked = u.Seq
+	s.ackedAt = sent
+	s.validUntil = validUntil
 	s.pool.Stats.Size.Store(int64(reply.Size))
+
 	for _, id := range reply.Held {
 		if t := s.tickets[id]; t != nil && !t.holds() {
 			t.grant()
