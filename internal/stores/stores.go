@@ -129,18 +129,21 @@ func Open(l lock.Locker) (Set, error) {
 	if !ok {
 		return Set{}, nil
 	}
+
 	s := p.source()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
 		return Set{}, fmt.Errorf("the %T is closed", l)
 	}
+
 	if s.open != nil {
 		set, err := s.open()
 		if err != nil {
 			return Set{}, err
 		}
-		s.set, s.open = set, nil
+		s.set = set
+		s.open = nil
 	}
 	return s.set, nil
 }

@@ -73,10 +73,14 @@ func (s *Store) Reclaim(_ context.Context, id records.ID, c records.Claim) (*rec
 
 // claim stores c, or returns the record that prevents it. The mutex is held.
 func (s *Store) claim(id records.ID, c records.Claim) *records.Record {
-	m := s.find(id)
-	if m != nil && m.Fence != c.Fence && !(c.Over && m.Fence != 0 && m.Fence < c.Fence) {
-		return &m.Record
+	if m := s.find(id); m != nil {
+		repeatsOwnClaim := m.Fence == c.Fence
+		replacesOlderClaim := c.Over && m.Fence != 0 && m.Fence < c.Fence
+		if !repeatsOwnClaim && !replacesOlderClaim {
+			return &m.Record
+		}
 	}
+
 	s.all[id] = &entry{Record: records.Record{Fence: c.Fence, Data: c.Data}, id: id}
 	return nil
 }
@@ -93,9 +97,12 @@ func (s *Store) Write(ctx context.Context, id records.ID, fence uint64, data str
 func (s *Store) write(id records.ID, fence uint64, data string, keep time.Duration) (written bool, evicted int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if m := s.find(id); m != nil && m.Fence != fence {
-		return m.Fence == 0 && m.Data == data, 0
+		alreadyWritten := m.Fence == 0 && m.Data == data
+		return alreadyWritten, 0
 	}
+
 	m := &entry{Record: records.Record{Data: data}, id: id, expires: time.Now().Add(keep)}
 	if m.size() > s.maxBytes { // Removing the other records would not help.
 		delete(s.all, id)
@@ -104,9 +111,11 @@ func (s *Store) write(id records.ID, fence uint64, data string, keep time.Durati
 	s.all[id] = m
 	m.element = s.written.PushBack(m)
 	s.bytes += m.size()
+
 	for s.written.Len() > s.maxEntries || s.bytes > s.maxBytes {
 		oldest := s.written.Front().Value.(*entry)
-		if s.remove(oldest); time.Now().Before(oldest.expires) {
+		s.remove(oldest)
+		if time.Now().Before(oldest.expires) {
 			evicted++
 		}
 	}

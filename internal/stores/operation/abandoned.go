@@ -29,6 +29,7 @@ func (l *Ledger) abandoned(ctx context.Context, id records.ID, found, own uint64
 	if found == 0 || found >= own {
 		return false, nil
 	}
+
 	id.Name += "-" + strconv.FormatUint(found, 10)
 	decided, err := l.Store.Get(ctx, id)
 	if err != nil {
@@ -39,6 +40,7 @@ func (l *Ledger) abandoned(ctx context.Context, id records.ID, found, own uint64
 		left := time.Until(time.UnixMilli(until))
 		return left <= 0 || left > 2*lateResultWait, nil // The clock of that process can be wrong.
 	}
+
 	var until int64
 	age := time.Duration(own-found) * time.Microsecond
 	doubtful := age > minDoubtfulAge && age < maxDoubtfulAge

@@ -61,7 +61,8 @@ type Claim struct {
 
 // Take stores the claim. If the operation must not run, Take returns the existing record.
 func (c *Claim) Take(ctx context.Context, data string) (*records.Record, error) {
-	l, sent := c.Ledger, false
+	l := c.Ledger
+	sent := false
 	// The caller cannot repeat the whole call, because a store refuses a fence after its Drop.
 	found, err := outage.Retry(ctx, guard.From(ctx).Wait, outage.Claim, func() (*records.Record, error) {
 		if l.pending.Backlogged() {
@@ -70,8 +71,13 @@ func (c *Claim) Take(ctx context.Context, data string) (*records.Record, error) 
 		sent = true
 		return c.take(ctx, records.Claim{Fence: c.Fence, Data: data, Keep: c.Keep, Over: c.Immediate})
 	})
+	if err == nil || !sent {
+		return found, err
+	}
+
 	// The record may have been claimed. The queue makes Close wait until the claim is gone.
-	if err != nil && sent && l.Store.Drop(context.WithoutCancel(ctx), c.ID, c.Fence) != nil {
+	dropErr := l.Store.Drop(context.WithoutCancel(ctx), c.ID, c.Fence)
+	if dropErr != nil {
 		drop := c.writer(Result{})
 		l.pending.Add(pending.Write{Try: func() error { return drop(context.Background()) }, Done: func(error) {}})
 	}
@@ -107,10 +113,12 @@ type Result struct {
 // If the store refuses r because of its size, the result of tooLarge replaces the claim instead.
 // tooLarge is not called after Write has returned.
 func (c *Claim) Write(ctx context.Context, r Result, tooLarge func() Result) {
-	write, size := c.writer(r), len(r.Data)+len(r.CopyData)
-	if write(ctx) == nil {
+	write := c.writer(r)
+	if err := write(ctx); err == nil {
 		return
 	}
+
+	size := len(r.Data) + len(r.CopyData)
 	if size >= minTooLarge {
 		large := &largeWrite{store: c.Ledger.Store, id: c.ID, write: write, instead: c.writer(tooLarge()), report: c.lossReporter(ctx)}
 		write = large.try
@@ -121,7 +129,11 @@ func (c *Claim) Write(ctx context.Context, r Result, tooLarge func() Result) {
 // writer returns the call that stores r, or that drops the claim if r is empty. The call does not
 // refer to c or to a request, because the queue does not count their memory.
 func (c *Claim) writer(r Result) func(context.Context) error {
-	store, id, fence, keep := c.Ledger.Store, c.ID, c.Fence, c.Keep
+	store := c.Ledger.Store
+	id := c.ID
+	fence := c.Fence
+	keep := c.Keep
+
 	return func(ctx context.Context) error {
 		if r.Data == "" {
 			return store.Drop(ctx, id, fence)
@@ -137,16 +149,19 @@ func (c *Claim) writer(r Result) func(context.Context) error {
 // Drop removes the claim, so that the next attempt runs. It does not change a record that a
 // transaction has committed.
 func (c *Claim) Drop(ctx context.Context) {
+	err := c.Ledger.Store.Drop(ctx, c.ID, c.Fence)
 	// If the operation is repeatable, the next attempt takes a remaining claim over.
-	if c.Ledger.Store.Drop(ctx, c.ID, c.Fence) != nil && !c.Repeatable {
+	if err != nil && !c.Repeatable {
 		c.persist(ctx, 0, c.writer(Result{}))
 	}
 }
 
 // persist repeats a failed call in the background. call keeps size bytes in memory.
 func (c *Claim) persist(ctx context.Context, size int, call func(context.Context) error) {
-	report, stored := c.lossReporter(ctx), new(pending.Signal)
+	report := c.lossReporter(ctx)
+	stored := new(pending.Signal)
 	c.stored = stored
+
 	c.Ledger.pending.Add(pending.Write{
 		Size: size,
 		Try:  func() error { return call(context.Background()) },
@@ -161,7 +176,8 @@ func (c *Claim) persist(ctx context.Context, size int, call func(context.Context
 
 // lossReporter returns the function that reports a lost result. Its argument must name the remedy.
 func (c *Claim) lossReporter(ctx context.Context) func(error) {
-	problems, resultLost := guard.Reporter(ctx), degrade.Problem{
+	problems := guard.Reporter(ctx)
+	resultLost := degrade.Problem{
 		Feature: c.Ledger.feature, Cause: "result_lost", Message: "a result could not be stored, so retries are rejected or run again",
 	}
 	return func(err error) { problems.ReportInBackground(resultLost, err) }
@@ -237,16 +253,20 @@ func (w *largeWrite) try(ctx context.Context) error {
 	if w.write == nil {
 		return w.instead(ctx)
 	}
+
 	// The probe goes to the same shard. Other requests prove nothing, and there may be none.
 	if _, err := w.store.Write(ctx, records.ID{Key: w.id.Key, Name: rand.Text()}, 1, "probe", time.Second); err != nil {
 		return err
 	}
+
 	err := w.write(ctx)
 	if err == nil || errors.Is(err, lock.ErrBusy) {
 		return err
 	}
+
 	err = fmt.Errorf("%w: %w", pending.ErrTooLarge, err)
-	w.refusals, w.firstRefusal = w.refusals+1, cmp.Or(w.firstRefusal, time.Now())
+	w.refusals++
+	w.firstRefusal = cmp.Or(w.firstRefusal, time.Now())
 	if w.refusals >= maxRefusals && time.Since(w.firstRefusal) >= minRefusalTime {
 		w.write = nil
 		w.report(err)

@@ -82,6 +82,7 @@ func (r Repair) whileUnknown(ctx context.Context, f func(found *records.Record, 
 	if err != nil {
 		return err
 	}
+
 	lease, err := r.Locks.Acquire(ctx, r.ID.Key, lock.Options{Wait: repairWait})
 	if found.Fence != 0 && (errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrQueueFull)) {
 		return &records.StateError{State: records.Running}
@@ -91,6 +92,8 @@ func (r Repair) whileUnknown(ctx context.Context, f func(found *records.Record, 
 	}
 	defer func() { _ = lease.Release(ctx) }() // After a failure, the TTL frees the key.
 	fence := Fence(lease)
+
+	// The previous holder may have changed the record during the wait for the lock.
 	if found, err = r.unfinished(ctx); err != nil {
 		return err
 	}
@@ -101,6 +104,7 @@ func (r Repair) whileUnknown(ctx context.Context, f func(found *records.Record, 
 	if found.Fence != 0 && !abandoned {
 		return &records.StateError{State: records.Running}
 	}
+
 	return f(found, fence)
 }
 

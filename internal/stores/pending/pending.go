@@ -72,14 +72,21 @@ func (q *Queue) push(w *Write) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.lastFailure = time.Now()
-	switch {
-	case !q.stopAt.IsZero() && !q.running:
+
+	closed := !q.stopAt.IsZero() && !q.running
+	if closed {
 		return errClosedEarly
-	case q.writes >= maxWrites || q.bytes >= maxBytes,
-		w.Size > maxBatchBytes && q.bytes >= maxBytes*3/4: // The rest is reserved for small writes.
+	}
+	full := q.writes >= maxWrites || q.bytes >= maxBytes
+	onlySmallWritesFit := q.bytes >= maxBytes*3/4
+	if full || (onlySmallWritesFit && w.Size > maxBatchBytes) {
 		return errFull
 	}
-	q.waiting, q.writes, q.bytes = append(q.waiting, w), q.writes+1, q.bytes+w.Size
+
+	q.waiting = append(q.waiting, w)
+	q.writes++
+	q.bytes += w.Size
+
 	if !q.running {
 		q.running = true
 		q.worker.Go(q.run)
@@ -128,11 +135,14 @@ func (q *Queue) Close() {
 	}
 	stopAt := q.stopAt
 	q.mu.Unlock()
+
 	for key := range q.tracked.Range {
-		for ended := *key.(*func() bool); time.Now().Before(stopAt) && ended(); time.Sleep(time.Millisecond) {
+		ended := *key.(*func() bool)
+		for time.Now().Before(stopAt) && ended() {
 			if _, running := q.tracked.Load(key); !running {
 				break
 			}
+			time.Sleep(time.Millisecond)
 		}
 	}
 	q.worker.Wait()
@@ -150,13 +160,19 @@ func (q *Queue) CloseError() error {
 
 // run pauses only after a batch without any success, so a backlog drains at full speed.
 func (q *Queue) run() {
-	for batch, stopped := q.nextBatch(); len(batch) > 0; batch, stopped = q.nextBatch() {
+	for {
+		batch, stopped := q.nextBatch()
+		if len(batch) == 0 {
+			return
+		}
+
 		finished := make([]bool, len(batch))
 		var attempts sync.WaitGroup
 		for i, w := range batch {
 			attempts.Go(func() { finished[i] = q.attempt(w, stopped) })
 		}
 		attempts.Wait()
+
 		if !slices.Contains(finished, true) {
 			time.Sleep(base.Jitter(maxPause))
 		}
@@ -168,10 +184,17 @@ func (q *Queue) run() {
 func (q *Queue) nextBatch() (batch []*Write, stopped bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for bytes := 0; len(q.waiting) > 0 && len(batch) < maxBatchWrites && bytes < maxBatchBytes; {
-		batch, bytes = append(batch, q.waiting[0]), bytes+q.waiting[0].Size
-		q.waiting[0], q.waiting = nil, q.waiting[1:]
+
+	bytes := 0
+	for len(q.waiting) > 0 && len(batch) < maxBatchWrites && bytes < maxBatchBytes {
+		w := q.waiting[0]
+		q.waiting[0] = nil // The array must not keep a finished write in memory.
+		q.waiting = q.waiting[1:]
+
+		batch = append(batch, w)
+		bytes += w.Size
 	}
+
 	q.running = len(batch) > 0
 	return batch, !q.stopAt.IsZero() && time.Now().After(q.stopAt)
 }
@@ -184,16 +207,19 @@ func (q *Queue) attempt(w *Write, stopped bool) (finished bool) {
 		err = try(w)
 	}
 	finished = err == nil || stopped || time.Now().After(w.deadline)
+
 	q.mu.Lock()
 	if errors.Is(err, ErrTooLarge) {
 		q.lastRefusal = time.Now()
 	}
 	if finished {
-		q.writes, q.bytes = q.writes-1, q.bytes-w.Size
+		q.writes--
+		q.bytes -= w.Size
 	} else {
 		q.waiting = append(q.waiting, w)
 	}
 	q.mu.Unlock()
+
 	if finished {
 		if err != nil && !stopped {
 			err = fmt.Errorf("%w: %w", errStore, err)
@@ -249,8 +275,10 @@ func (s *Signal) Then(f func()) bool {
 func (s *Signal) Fire() {
 	s.mu.Lock()
 	then := s.then
-	s.fired, s.then = true, nil
+	s.fired = true
+	s.then = nil
 	s.mu.Unlock()
+
 	if then != nil {
 		then()
 	}
