@@ -31,15 +31,18 @@ func (b *backend) Acquire(ctx context.Context, lc lockcore.Claim) (uint64, error
 			return 0, err
 		}
 		c = b.newClaim(lc)
-		if b.claims.add(c) > maxSessionPaths/2 {
+		pathBytes := b.claims.add(c)
+		if pathBytes > maxSessionPaths/2 {
 			b.warnOfLargeSession(ctx)
 		}
 	} else if c.predecessor.Load().pending() {
 		return 0, lock.ErrBusy
 	}
+
 	var fence uint64
 	err := b.session.do(ctx, c.exclusively(func(ctx context.Context, cl *client) (err error) {
-		for err = errAgain; errors.Is(err, errAgain) && ctx.Err() == nil; {
+		err = errAgain
+		for errors.Is(err, errAgain) && ctx.Err() == nil {
 			fence, err = b.step(ctx, cl, c)
 		}
 		if ctx.Err() == nil && !isDisconnect(err) {
@@ -53,6 +56,7 @@ func (b *backend) Acquire(ctx context.Context, lc lockcore.Claim) (uint64, error
 	if err != nil {
 		return 0, err
 	}
+
 	c.held.Store(true)
 	return fence, nil
 }
@@ -146,6 +150,7 @@ func (b *backend) checkPosition(ctx context.Context, cl *client, c *claim) (uint
 	if err != nil {
 		return 0, err
 	}
+
 	i := position(entries, c.Token)
 	switch {
 	case i < 0: // the session has expired
@@ -156,6 +161,7 @@ func (b *backend) checkPosition(ctx context.Context, cl *client, c *claim) (uint
 	case i == 0:
 		return b.grant(ctx, cl, c)
 	}
+
 	w, err := cl.watches.share(cl.Conn, entries[i-1].path)
 	if err != nil {
 		return 0, err
@@ -328,6 +334,7 @@ func (b *backend) Release(ctx context.Context, lc lockcore.Claim) error {
 		c.uncertain = true
 	}
 	c.held.Store(false)
+
 	err := b.session.do(ctx, c.exclusively(func(ctx context.Context, cl *client) error {
 		if err := b.resolve(ctx, cl, c); err != nil {
 			return err
@@ -347,12 +354,14 @@ func (b *backend) Release(ctx context.Context, lc lockcore.Claim) error {
 func (c *claim) release(cl *client) error {
 	repeated := c.deleting
 	c.deleting = true
+
 	if !c.contended {
 		_, err := cl.Multi(&zk.DeleteRequest{Path: c.node, Version: anyVersion}, &zk.DeleteRequest{Path: c.queue, Version: anyVersion})
 		if !errors.Is(err, zk.ErrNotEmpty) && !errors.Is(err, zk.ErrNoNode) {
 			return err
 		}
 	}
+
 	err := cl.Delete(c.node, anyVersion)
 	if ignore(err, zk.ErrNoNode) != nil {
 		return err

@@ -220,11 +220,13 @@ func (b *backend) Holders(ctx context.Context, keys []string) (map[string]listin
 		if key == "" { // from an invalid lease ID
 			return nil
 		}
+
 		var h listing.Holder
 		err := b.session.run(ctx, func(_ context.Context, cl *client) (err error) {
 			h, err = b.readHolder(cl, key)
 			return err
 		})
+
 		if err == nil && h.Token != "" {
 			mu.Lock()
 			defer mu.Unlock()

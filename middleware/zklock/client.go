@@ -303,6 +303,7 @@ func (s *socket) Read(p []byte) (int, error) {
 			return 0, err
 		}
 	}
+
 	n, err := s.replies.Read(p)
 	if n > 0 {
 		s.client.received.Store(int64(time.Since(s.client.created)))
@@ -310,6 +311,7 @@ func (s *socket) Read(p []byte) (int, error) {
 	if s.restoring && s.requested.Load() {
 		s.awaitWatches()
 	}
+
 	// After a pause of the process, buffered data can arrive before the deadline fires.
 	s.lastRead = time.Now()
 	if s.lastRead.After(deadline) {

@@ -65,11 +65,14 @@ type operation func(ctx context.Context, cl *client) error
 // do is [session.run] for calls whose failure means an outage.
 func (s *session) do(ctx context.Context, op operation) error {
 	err := s.run(ctx, op)
-	switch {
-	case isAnswer(err):
+	if isAnswer(err) {
 		s.succeeded(ctx)
-	case lockcore.IsPatient(ctx) && ctx.Err() != nil: // the lease has ended, and the heartbeat reports a silence
-	case !errors.Is(ctx.Err(), context.Canceled):
+		return err
+	}
+
+	// A patient renewal ends with its lease. If the ensemble is silent, the heartbeat reports that.
+	leaseEnded := lockcore.IsPatient(ctx) && ctx.Err() != nil
+	if !leaseEnded && !errors.Is(ctx.Err(), context.Canceled) {
 		s.health.Failed(ctx, err)
 	}
 	return err
@@ -89,16 +92,21 @@ func (s *session) run(ctx context.Context, op operation) error {
 	if lockcore.IsPatient(ctx) {
 		return s.await(ctx, op)
 	}
+
 	ctx, cancel := lag.WithTimeout(ctx, s.config.timeout)
 	defer cancel()
-	start, reconnectIfSilent := time.Now(), s.client.Load().watchSilence()
+
+	start := time.Now()
+	reconnectIfSilent := s.client.Load().watchSilence()
 	err := s.await(ctx, op)
-	switch {
-	case isAnswer(err):
+	if isAnswer(err) {
 		s.reconnected.Store(false)
-	case ctx.Err() != context.DeadlineExceeded:
-	case time.Since(start) <= s.config.timeout/2: // the caller's deadline can be much shorter
-	case !s.reconnected.Load(): // if a new connection has not helped, the ensemble is slow
+		return err
+	}
+
+	// The caller's deadline can be much shorter than the timeout, and then proves no silence.
+	timedOut := ctx.Err() == context.DeadlineExceeded && time.Since(start) > s.config.timeout/2
+	if timedOut && !s.reconnected.Load() { // if a new connection has not helped, the ensemble is slow
 		runAt(start.Add(minSilence), func() {
 			if reconnectIfSilent() {
 				s.reconnected.Store(true)

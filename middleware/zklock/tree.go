@@ -184,11 +184,13 @@ func (f *fences) issue(ctx context.Context, cl *client, key string, commit func(
 		return 0, err
 	}
 	defer c.busy.leave()
+
 	if !c.private || time.Since(c.written) > maxCounterAge {
 		if err := c.read(cl); err != nil {
 			return 0, err
 		}
 	}
+
 	now := time.Now()
 	fence := max(c.fence+1, uint64(now.UnixMicro()))
 	store := &zk.SetDataRequest{Path: c.path, Data: strconv.AppendUint(nil, fence, 10), Version: c.version}
@@ -196,7 +198,10 @@ func (f *fences) issue(ctx context.Context, cl *client, key string, commit func(
 		c.private = false
 		return 0, err
 	}
-	c.fence, c.version, c.written = fence, c.version+1, now
+
+	c.fence = fence
+	c.version++
+	c.written = now
 	return fence, nil
 }
 
@@ -209,7 +214,9 @@ func (c *counter) read(cl *client) error {
 	if err != nil {
 		return fmt.Errorf("%s does not contain a fence", c.path)
 	}
+
 	c.private = stat.Version == c.version
-	c.fence, c.version = fence, stat.Version
+	c.fence = fence
+	c.version = stat.Version
 	return nil
 }

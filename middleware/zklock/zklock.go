@@ -140,6 +140,7 @@ func newConfig(servers []string, opts []Option) (config, error) {
 		dial:           new(net.Dialer).DialContext,
 		observer:       lock.LogTo(nil),
 	}
+
 	var errs []error
 	if len(servers) == 0 {
 		errs = append(errs, errors.New("zklock: the list of servers is empty"))
@@ -150,6 +151,7 @@ func newConfig(servers []string, opts []Option) (config, error) {
 		}
 	}
 	errs = append(errs, base.Apply("zklock: ", &c, opts))
+
 	if c.acl == nil {
 		c.acl = zk.WorldACL(zk.PermAll)
 		if len(c.identities) > 0 {
