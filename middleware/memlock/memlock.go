@@ -88,14 +88,20 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.
 	// soon as it is first.
 	s := new(lease)
 	inner, cancel := context.WithCancelCause(ctx)
-	s.ctx, s.cancel = lock.NewContext(inner, s), cancel
+	s.ctx = lock.NewContext(inner, s)
+	s.cancel = cancel
+
 	seen := take(ctx, key)
 	t, err := l.enter(ctx, key, s, o)
 	if err != nil {
 		cancel(err)
 		return nil, err
 	}
-	s.turn, s.key, s.fence, s.granted = t, key, l.fences.next(seen), time.Now()
+
+	s.turn = t
+	s.key = key
+	s.fence = l.fences.next(seen)
+	s.granted = time.Now()
 	s.state.Store(held)
 	return s, nil
 }
@@ -189,10 +195,12 @@ func (l *Locker) enterWith(ctx context.Context, key string, s *lease, o lock.Opt
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
+
 	s.intent = &intent{work: o.Work, interrupt: o.Interrupt}
 	if o.Work != "" {
 		s.intent.run = rand.Text()
 	}
+
 	var holder *lease
 	t, err := l.turns.Join(key, s, o.Wait, o.MaxQueue, func(ahead *lease) error {
 		if holder == nil {
@@ -206,11 +214,13 @@ func (l *Locker) enterWith(ctx context.Context, key string, s *lease, o lock.Opt
 	if err != nil {
 		return nil, err
 	}
+
 	// Cancel outside the queue's mutex, because cancellation can run the caller's code. If the
 	// holder has already released the key, cancel has no effect.
 	if holder != nil && holder.endedBy(s) {
 		holder.cancel(lock.ErrInterrupted)
 	}
+
 	if err := t.Wait(ctx, o.Wait); err != nil {
 		return nil, err
 	}
@@ -284,7 +294,8 @@ func (f *fences) next(s sample) uint64 {
 // a clock was then set back or the server has changed. The caller must hold f.mu.
 func (f *fences) note(ahead int64) {
 	if !f.known || ahead > f.ahead || ahead < f.ahead-time.Second.Microseconds() {
-		f.known, f.ahead = true, ahead
+		f.known = true
+		f.ahead = ahead
 	}
 }
 
