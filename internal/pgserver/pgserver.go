@@ -127,22 +127,27 @@ func (s *Server) Start(settings ...string) error {
 	for _, setting := range append(defaults, settings...) {
 		args = append(args, "-c", setting)
 	}
+
 	log, err := os.Create(filepath.Join(s.dir, "log"))
 	if err != nil {
 		return err
 	}
 	defer log.Close()
+
 	cmd := s.command(filepath.Join(s.bin, "postgres"), args...)
 	cmd.Stderr = log
 	if err := cmd.Start(); err != nil {
 		return err
 	}
+
 	exited := make(chan struct{})
-	s.process, s.exited = cmd.Process, exited
+	s.process = cmd.Process
+	s.exited = exited
 	go func() {
 		_ = cmd.Wait() // the log explains a failure
 		close(exited)
 	}()
+
 	if !s.waitUntilReady() {
 		s.Crash()
 		output, _ := os.ReadFile(log.Name())
@@ -189,7 +194,9 @@ func (s *Server) Close() error {
 
 func (s *Server) command(program string, args ...string) *exec.Cmd {
 	cmd := exec.Command(program, args...)
-	cmd.Dir, cmd.Env, cmd.SysProcAttr = "/", append(os.Environ(), "LC_ALL=C"), s.account.attributes()
+	cmd.Dir = "/"
+	cmd.Env = append(os.Environ(), "LC_ALL=C")
+	cmd.SysProcAttr = s.account.attributes()
 	return cmd
 }
 
