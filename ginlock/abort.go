@@ -38,23 +38,32 @@ func insideGuard(c *gin.Context) bool {
 	if _, held := lock.From(ctx); !held {
 		return false
 	}
+
 	outer, ok := ctx.Value(handlersKey{c}).(*handlers)
-	chain, index, _ := position(c)
-	return !ok || !outer.restartedAt(chain, index)
+	pos, _ := currentPosition(c)
+	forwarded := ok && pos.restartedSince(outer.position)
+	return !forwarded
 }
 
-// endAbort must be deferred. w is the writer from before the later handlers.
+// endAbort recovers from [http.ErrAbortHandler] if it can abort the response without a panic. It must
+// be deferred. w is the writer from before the later handlers.
 func endAbort(c *gin.Context, w gin.ResponseWriter) {
 	p := recover()
 	if p == nil {
 		return
 	}
+
 	// A cancelled context skips the pause before the abort of a stream. A guard has already paused.
 	ctx, cancel := context.WithCancel(c.Request.Context())
 	cancel()
-	if p != http.ErrAbortHandler || !respwriter.Abort(w, c.Request.WithContext(ctx)) {
+	if p != http.ErrAbortHandler {
 		panic(p)
 	}
+	aborted := respwriter.Abort(w, c.Request.WithContext(ctx))
+	if !aborted {
+		panic(p)
+	}
+
 	c.Writer = w
 	if !w.Written() {
 		c.Status(http.StatusInternalServerError)
@@ -73,6 +82,7 @@ func hideHeadersOnAbort(c *gin.Context) {
 	if p == nil {
 		return
 	}
+
 	if p == http.ErrAbortHandler {
 		r := *c.Request
 		r.Header = http.Header{}

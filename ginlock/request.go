@@ -31,26 +31,36 @@ func init() { ginctx.RequestKey = gin.ContextRequestKey }
 func Request(c *gin.Context) *http.Request { return newRequest(c.Request.Context(), c) }
 
 func newRequest(ctx context.Context, c *gin.Context) *http.Request {
-	ctx = context.WithValue(ctx, ginctx.ValuesKey{}, c.Copy()) // The type of c.Keys depends on gin's version.
-	if cached, ok := c.Get(gin.BodyBytesKey); ok {             // set by ShouldBindBodyWith
+	// The context gets a whole copy of c, because the type of c.Keys depends on gin's version.
+	ctx = context.WithValue(ctx, ginctx.ValuesKey{}, c.Copy())
+	if cached, ok := c.Get(gin.BodyBytesKey); ok { // set by ShouldBindBodyWith
 		body, _ := cached.([]byte)
 		ctx = reqbody.WithCached(ctx, body)
 	}
-	var r *http.Request
-	if p := c.Request.Pattern; p == "" || p == c.FullPath() {
-		r = c.Request.WithContext(ctx)
-		r.Pattern = c.FullPath()
-	} else {
-		// A shallow copy would share its path values with the outer router's request.
-		// The Pattern stays, because it can be part of a key.
-		r = c.Request.Clone(context.WithValue(ctx, ginctx.RouteKey{}, c.FullPath()))
-		r.Header, r.URL = c.Request.Header, c.Request.URL
-	}
+
+	r := copyWithRoute(ctx, c.Request, c.FullPath())
 	for _, p := range c.Params {
 		if r.PathValue(p.Key) != p.Value { // An outer guard may have set the value.
 			r.SetPathValue(p.Key, p.Value)
 		}
 	}
+	return r
+}
+
+// copyWithRoute returns a copy of original that has ctx and gin's route.
+func copyWithRoute(ctx context.Context, original *http.Request, route string) *http.Request {
+	hasOuterRouter := original.Pattern != "" && original.Pattern != route
+	if !hasOuterRouter {
+		r := original.WithContext(ctx)
+		r.Pattern = route
+		return r
+	}
+
+	// A shallow copy would share its path values with the outer router's request.
+	// The Pattern stays, because it can be part of a key.
+	r := original.Clone(context.WithValue(ctx, ginctx.RouteKey{}, route))
+	r.Header = original.Header
+	r.URL = original.URL
 	return r
 }
 
@@ -65,32 +75,45 @@ type givenRequest struct {
 
 // setRequest passes r to the later handlers.
 func (h *handlers) setRequest(r *http.Request) {
-	h.c.Request, h.given = r, givenRequest{r, r.Context(), r.Header, r.Body}
+	h.c.Request = r
+	h.given = givenRequest{request: r, ctx: r.Context(), header: r.Header, body: r.Body}
 }
 
 // requestAfter returns the request for outer middleware. It has the changes of the later handlers,
 // but not those of the guard. original is the request from before the guard.
 func (h *handlers) requestAfter(original *http.Request) *http.Request {
 	// net/http removes only the uploaded files of its own request.
-	original.Form, original.PostForm, original.MultipartForm = h.request.Form, h.request.PostForm, h.request.MultipartForm
-	if h.given.ctx == nil {
+	original.MultipartForm = h.request.MultipartForm
+	original.Form = h.request.Form
+	original.PostForm = h.request.PostForm
+
+	handlersRan := h.given.ctx != nil
+	if !handlersRan {
 		return original
 	}
-	last, ctx := h.c.Request, original.Context()
-	newContext, newBody := !same(last.Context(), h.given.ctx), !same(last.Body, h.given.body)
-	if last == h.given.request && !newContext && !newBody && !rewritten(last, original) {
+
+	last := h.c.Request
+	newContext := !same(last.Context(), h.given.ctx)
+	newBody := !same(last.Body, h.given.body)
+	replaced := last != h.given.request || newContext || newBody
+	if !replaced && !rewritten(last, original) {
 		return original
 	}
+
+	ctx := original.Context()
 	if newContext {
 		ctx = &valuesAdded{Context: ctx, given: h.given.ctx, last: context.WithoutCancel(last.Context())}
 	}
+
 	r := last.WithContext(ctx)
 	r.Pattern = original.Pattern
 	if same(r.Header, h.given.header) { // The guard has copied the handlers' changes.
 		r.Header = original.Header
 	}
 	if !newBody {
-		r.Body, r.ContentLength, r.GetBody = original.Body, original.ContentLength, original.GetBody
+		r.Body = original.Body
+		r.ContentLength = original.ContentLength
+		r.GetBody = original.GetBody
 	}
 	return r
 }
@@ -140,6 +163,7 @@ func Value(name string) keyfuncs.Func {
 		if !ok {
 			return "", fmt.Errorf("ginlock: value %q: %w", name, errNotGin)
 		}
+
 		value, _ := values.Get(name)
 		text, ok := keyText(value)
 		switch {
@@ -157,12 +181,14 @@ var errNotGin = errors.New("the request does not come from ginlock")
 // keyText converts v to a key, and reports whether its type is supported. nil becomes "".
 func keyText(v any) (text string, ok bool) {
 	rv := reflect.ValueOf(v)
-	if v == nil || (rv.Kind() == reflect.Pointer && rv.IsNil()) {
+	nilPointer := rv.Kind() == reflect.Pointer && rv.IsNil()
+	if v == nil || nilPointer {
 		return "", true
 	}
 	if s, ok := v.(fmt.Stringer); ok {
 		return s.String(), true
 	}
+
 	switch {
 	case rv.Kind() == reflect.String:
 		return rv.String(), true

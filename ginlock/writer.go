@@ -26,15 +26,19 @@ type writer struct {
 	outer               *writer         // writer of an outer guard, or nil
 	ctx                 context.Context // the handlers' context
 	late                *lateResponse
-	status              int
-	noted               bool        // whether the handlers have set the status
-	size                int         // -1 until the header is written
-	held                http.Header // the header that is held back, or nil
-	begun               bool        // whether the guard's writer has received the header
-	discarded           bool        // whether the guard replaces the response with its denial
-	panicked            bool        // whether the target of router.HandleContext has panicked
-	recovered           bool        // whether an inner gin.Recovery has handled a panic
+
+	status    int
+	statusSet bool        // whether the handlers have set the status
+	size      int         // bytes of the body, or notWritten
+	held      http.Header // the header that is held back, or nil
+	begun     bool        // whether the guard's writer has received the header
+	discarded bool        // whether the guard replaces the response with its denial
+	panicked  bool        // whether the target of router.HandleContext has panicked
+	recovered bool        // whether an inner gin.Recovery has handled a panic
 }
+
+// notWritten is the Size of a gin.ResponseWriter until its header is written.
+const notWritten = -1
 
 var _ gin.ResponseWriter = (*writer)(nil)
 
@@ -45,7 +49,7 @@ func (w *writer) Written() bool               { return w.size >= 0 }
 func (w *writer) Pusher() http.Pusher         { return w.client.Pusher() }
 
 func (w *writer) Header() http.Header {
-	w.client.resume() // otherwise the call would wait for this goroutine's own pause
+	w.client.endForwardPause()
 	return w.ResponseWriter.Header()
 }
 
@@ -54,45 +58,60 @@ func (w *writer) WriteHeader(status int) {
 		w.noteRecovery()
 	}
 	if status > 0 && !w.Written() {
-		w.status, w.noted = status, true
+		w.status = status
+		w.statusSet = true
 		w.late.begin(w, status)
 	}
 }
 
 func (w *writer) WriteHeaderNow() {
 	w.late.begin(w, w.status)
-	switch {
-	case w.Written():
-	case respwriter.Informational(w.status): // gin treats the status as final, but net/http does not.
-		w.size = 0
+	if w.Written() {
+		return
+	}
+
+	w.size = 0
+	if respwriter.Informational(w.status) { // gin treats the status as final, but net/http does not.
 		w.ResponseWriter.WriteHeader(w.status)
 		w.client.WriteHeaderNow()
-	default:
-		w.size = 0
-		w.held = w.Header().Clone()
+		return
 	}
+	w.held = w.Header().Clone()
 }
 
 // begin passes the header to the guard's writer before the body starts.
 func (w *writer) begin() {
-	w.client.resume()
+	w.client.endForwardPause()
+
 	switch {
 	case w.held != nil:
-		late := maps.Clone(w.Header())
-		replace(w.Header(), w.held)
-		w.held = nil
-		w.ResponseWriter.WriteHeader(w.status)
-		w.discarded = respwriter.LateError(w.ctx, w.status, w.Header())
-		if !w.discarded {
-			w.client.WriteHeaderNow() // no other goroutine uses gin's writer before the body starts
-		}
-		replace(w.Header(), late)
+		w.passHeldHeader()
 	case !w.Written():
 		w.size = 0
-		w.ResponseWriter.WriteHeader(w.status)
-		w.discarded = respwriter.LateError(w.ctx, w.status, w.Header())
+		w.passHeader()
 	}
 	w.begun = true
+}
+
+// passHeader passes the status and the current header to the guard's writer.
+func (w *writer) passHeader() {
+	w.ResponseWriter.WriteHeader(w.status)
+	w.discarded = respwriter.LateError(w.ctx, w.status, w.Header())
+}
+
+// passHeldHeader passes the header as it was during WriteHeaderNow. Later changes stay in the map,
+// because they can be trailers.
+func (w *writer) passHeldHeader() {
+	current := maps.Clone(w.Header())
+	replace(w.Header(), w.held)
+	w.held = nil
+
+	w.passHeader()
+	if !w.discarded {
+		w.client.WriteHeaderNow() // no other goroutine uses gin's writer before the body starts
+	}
+
+	replace(w.Header(), current)
 }
 
 // replace overwrites the contents of h in place.
@@ -104,6 +123,7 @@ func replace(h, with http.Header) {
 func (w *writer) Write(p []byte) (int, error) {
 	w.late.begin(w, w.status)
 	w.begin()
+
 	n, err := w.ResponseWriter.Write(p)
 	w.late.Wrote(p, err)
 	w.size += n
@@ -113,6 +133,7 @@ func (w *writer) Write(p []byte) (int, error) {
 func (w *writer) WriteString(s string) (int, error) {
 	w.late.begin(w, w.status)
 	w.begin()
+
 	n, err := io.WriteString(w.ResponseWriter, s)
 	w.late.WroteString(s, err)
 	w.size += n
@@ -132,7 +153,9 @@ func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	if w.Written() {
 		w.begin()
 	}
-	w.size, w.begun = 0, true
+
+	w.size = 0
+	w.begun = true
 	return http.NewResponseController(w.ResponseWriter).Hijack()
 }
 
@@ -148,15 +171,22 @@ func (w *writer) CloseNotify() <-chan bool {
 // response. If they wrote nothing, or failed without a body, end leaves the response to
 // outer middleware.
 func (w *writer) end(failed bool) (answered bool) {
-	w.client.resume()
-	switch {
-	case w.begun:
-	case failed, !w.Written() && !w.noted:
+	w.client.endForwardPause()
+	if w.begun {
+		return true
+	}
+
+	wroteNothing := !w.Written() && !w.statusSet
+	if failed || wroteNothing {
 		w.client.WriteHeader(w.status)
 		if w.held != nil {
 			replace(w.Header(), w.held)
 		}
 		return false
+	}
+
+	// The response has a status and no body.
+	switch {
 	case w.Written():
 		w.begin()
 	case w.ctx.Err() != nil: // The handlers were stopped, so the guard can still send its denial.
@@ -192,6 +222,7 @@ type stoppableWriter struct {
 
 func (w *stoppableWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
+// discards reports whether the guard will replace the response with its denial.
 func (w *stoppableWriter) discards() bool {
 	return !w.Written() && respwriter.LateError(w.ctx, w.Status(), w.Header())
 }
@@ -229,6 +260,7 @@ func (w *stoppableWriter) Write(p []byte) (int, error) {
 		return len(p), nil
 	}
 	w.yield()
+
 	w.late.begin(w, w.Status())
 	n, err := w.ResponseWriter.Write(p)
 	w.late.Wrote(p, err)
@@ -240,14 +272,18 @@ func (w *stoppableWriter) WriteString(s string) (int, error) {
 		return len(s), nil
 	}
 	w.yield()
+
 	w.late.begin(w, w.Status())
 	n, err := w.ResponseWriter.WriteString(s)
 	w.late.WroteString(s, err)
 	return n, err
 }
 
+// CloseNotify returns a channel that receives a value when the handlers' context is cancelled or
+// the client disconnects.
 func (w *stoppableWriter) CloseNotify() <-chan bool {
-	gone, disconnected := make(chan bool, 1), w.ResponseWriter.CloseNotify()
+	gone := make(chan bool, 1)
+	disconnected := w.ResponseWriter.CloseNotify()
 	go func() {
 		select {
 		case <-w.ctx.Done():

@@ -1,0 +1,139 @@
+package ginlock
+
+import (
+	"context"
+	"net/http"
+
+	"github.com/gin-gonic/gin"
+
+	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/internal/stores/optional"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// handlers runs the rest of gin's chain as an http.Handler. Each guard of a request has its own.
+type handlers struct {
+	c        *gin.Context // nil after the guard has returned, because gin reuses it
+	position position     // the guard's position in gin's chain
+
+	// The arguments of Guard.Serve.
+	request *http.Request
+	client  client
+
+	// The request and the writers of the later handlers.
+	given     givenRequest
+	shared    *writer // writer of the innermost guard that reads the response, or nil
+	stoppable stoppableWriter
+
+	// The outcome of the later handlers.
+	late       lateResponse
+	hasInner   bool // whether the request has reached another guard
+	unanswered bool
+	failed     bool
+	written    bool // whether they have written a header that the guard keeps
+}
+
+var (
+	_ optional.Unanswerer = (*handlers)(nil)
+	_ optional.Failer     = (*handlers)(nil)
+
+	_ optional.LateResponder[*respwriter.LateSuccess] = (*handlers)(nil)
+)
+
+// handlersKey is the context key of the innermost guard's handlers. gin's own values do not
+// survive router.HandleContext.
+type handlersKey struct{ c *gin.Context }
+
+func newHandlers(c *gin.Context, guard position) *handlers {
+	h := &handlers{c: c, position: guard}
+	ctx := context.WithValue(c.Request.Context(), handlersKey{c}, h)
+	h.request = newRequest(ctx, c)
+	return h
+}
+
+// outerHandlers returns the handlers of the nearest guard that is still serving c, or nil.
+func outerHandlers(c *gin.Context) *handlers {
+	outer, ok := c.Request.Context().Value(handlersKey{c}).(*handlers)
+	if !ok || outer.c == nil {
+		return nil
+	}
+	return outer
+}
+
+// restoreContext prepares gin's Context for outer middleware. w and r are its writer and its
+// request from before the guard.
+func (h *handlers) restoreContext(w gin.ResponseWriter, r *http.Request) {
+	h.c.Request = h.requestAfter(r)
+	h.c.Writer = w
+	h.c = nil
+}
+
+// ServeHTTP runs the later handlers. The guard calls it after admitting the request.
+func (h *handlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	h.setRequest(r)
+	h.late.ctx = r.Context()
+
+	guardWrapsWriter := w != http.ResponseWriter(&h.client)
+	if guardWrapsWriter {
+		h.runOnGuardWriter(r.Context(), w)
+	} else {
+		h.runOnGinWriter(r.Context())
+	}
+}
+
+// runOnGinWriter runs the handlers for a guard that does not read the response, such as a plain lock.
+func (h *handlers) runOnGinWriter(ctx context.Context) {
+	w := h.client.ResponseWriter
+	if _, held := lock.From(ctx); held {
+		h.stoppable = stoppableWriter{ResponseWriter: w, ctx: ctx, late: &h.late}
+		w = &h.stoppable
+	}
+
+	h.c.Writer = w
+	h.c.Next()
+}
+
+// runOnGuardWriter runs the handlers for a guard that reads the response through w, for example to
+// share or record it.
+func (h *handlers) runOnGuardWriter(ctx context.Context, w http.ResponseWriter) {
+	errorsBefore := len(h.c.Errors)
+	shared := &writer{
+		ResponseWriter: w,
+		client:         &h.client,
+		outer:          h.shared,
+		ctx:            ctx,
+		late:           &h.late,
+		status:         h.client.Status(),
+		size:           notWritten,
+	}
+	h.shared = shared
+	h.c.Writer = shared
+
+	defer h.client.endForwardPause()
+	h.c.Next()
+	if shared.panicked {
+		panic(http.ErrAbortHandler)
+	}
+
+	h.failed = len(h.c.Errors) > errorsBefore && !shared.recovered
+	answered := shared.end(h.failed)
+	h.unanswered = !answered
+	h.written = shared.Written() && !shared.discarded
+}
+
+// Unanswered reports whether the handlers left the response to outer middleware.
+func (h *handlers) Unanswered() bool { return h.unanswered }
+
+// Failed reports whether the handlers added an error to the Context.
+func (h *handlers) Failed() bool { return h.failed }
+
+// LateSuccess returns the 2xx response that the handlers began after their context had ended, or nil.
+func (h *handlers) LateSuccess() *respwriter.LateSuccess { return h.late.LateSuccess }
+
+// adoptResponse uses the view of an inner guard whose handlers have run. That guard passes their
+// status on after they have returned, so an early status or gin's default would look late.
+func (h *handlers) adoptResponse(inner *handlers) {
+	if inner.late.ctx != nil {
+		h.late.LateSuccess = inner.late.LateSuccess
+	}
+}
