@@ -40,11 +40,19 @@ func Wrap(g *middleware.Guard) func(http.Handler) http.Handler {
 		panic("httplock: Wrap: the Guard is nil")
 	}
 	return func(next http.Handler) http.Handler {
-		if f, ok := next.(http.HandlerFunc); next == nil || (ok && f == nil) {
+		if isNil(next) {
 			panic("httplock: the handler to wrap is nil")
 		}
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			g.Serve(w, r, next)
 		})
 	}
+}
+
+// isNil reports whether h is nil or holds a nil function.
+func isNil(h http.Handler) bool {
+	if f, ok := h.(http.HandlerFunc); ok {
+		return f == nil
+	}
+	return h == nil
 }
