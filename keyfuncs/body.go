@@ -32,7 +32,7 @@ func bodyError(source, name string, err error) error {
 	if format, ok := base.As[reqbody.FormatError](err); ok {
 		return malformed(source, name, string(format))
 	}
-	if _, ok := base.As[*http.MaxBytesError](err); ok || errors.Is(err, reqbody.ErrFull) {
+	if _, tooLarge := base.As[*http.MaxBytesError](err); tooLarge || errors.Is(err, reqbody.ErrFull) {
 		return fmt.Errorf("keyfuncs: reading the request body: %w", err)
 	}
 	if errors.Is(err, reqbody.ErrConsumed) {
@@ -66,34 +66,25 @@ func FormValue(name string) Func {
 		if kind == "" {
 			return "", missing(source, name)
 		}
+
 		// ParseForm sets PostForm, but reads the body of an urlencoded form only.
-		if r.PostForm != nil && (kind == urlencoded || r.MultipartForm != nil) {
-			return one(source, name, r.PostForm[name])
+		alreadyParsed := r.PostForm != nil && (kind == urlencoded || r.MultipartForm != nil)
+		if alreadyParsed {
+			return singleValue(source, name, r.PostForm[name])
 		}
-		body, err := reqbody.PeekContent(r)
+
+		values, err := peekFormValues(r, kind, boundary, name)
 		if err != nil {
 			return "", bodyError(source, name, err)
 		}
-		if len(body) == 0 {
-			return "", missing(source, name)
-		}
-		var values []string
-		if kind == urlencoded {
-			values, err = urlencodedValues(body, name)
-		} else {
-			values, err = multipartValues(body, boundary, name)
-		}
-		if unsupported := reqbody.CheckEncoding(r.Header); unsupported != nil && len(values) == 0 {
-			err = unsupported
-		}
+		value, err := singleValue(source, name, values)
 		if err != nil {
-			return "", bodyError(source, name, err)
+			return "", err
 		}
-		value, err := one(source, name, values)
 		if len(value) > MaxBody {
 			return "", malformed(source, name, valueTooLong)
 		}
-		return strings.Clone(value), err // the key must not keep the body in memory
+		return strings.Clone(value), nil // the key must not keep the body in memory
 	}
 }
 
@@ -104,7 +95,8 @@ const (
 
 // The default limits of net/http, and the errors of a form.
 const (
-	maxParameters, maxParts = 10000, 1000
+	maxParameters = 10000
+	maxParts      = 1000
 
 	errInvalidForm       = reqbody.FormatError("the form cannot be parsed")
 	errTooManyParameters = reqbody.FormatError("the form has too many parameters: the limit is 10000")
@@ -115,10 +107,12 @@ const (
 func formKind(r *http.Request) (kind, boundary string, err error) {
 	contentType := r.Header.Get("Content-Type")
 	kind, params, err := mime.ParseMediaType(contentType)
+	methodHasForm := r.Method == http.MethodPost || r.Method == http.MethodPut || r.Method == http.MethodPatch
+
 	switch {
 	case kind == formData && err == nil:
 		return kind, params["boundary"], nil
-	case contentType == "", r.Method != http.MethodPost && r.Method != http.MethodPut && r.Method != http.MethodPatch:
+	case contentType == "" || !methodHasForm:
 		return "", "", nil
 	case kind == urlencoded: // net/http reads the form even if a parameter of its type is invalid.
 		return kind, "", nil
@@ -126,11 +120,32 @@ func formKind(r *http.Request) (kind, boundary string, err error) {
 	return "", "", err
 }
 
+// peekFormValues returns the values of a field, and leaves the body readable.
+func peekFormValues(r *http.Request, kind, boundary, name string) (values []string, err error) {
+	body, err := reqbody.PeekContent(r)
+	if err != nil || len(body) == 0 {
+		return nil, err
+	}
+
+	if kind == urlencoded {
+		values, err = urlencodedValues(body, name)
+	} else {
+		values, err = multipartValues(body, boundary, name)
+	}
+
+	// If the field was not found, an unsupported Content-Encoding is the likely cause.
+	encodingErr := reqbody.CheckEncoding(r.Header)
+	if encodingErr != nil && len(values) == 0 {
+		return nil, encodingErr
+	}
+	return values, err
+}
+
 // urlencodedValues returns the values of a field. They can refer to body, which never changes.
 func urlencodedValues(body []byte, name string) ([]string, error) {
 	form, err := url.ParseQuery(unsafe.String(unsafe.SliceData(body), len(body)))
 	switch {
-	case err == nil, form.Has(name): // PostFormValue also skips the pairs that it cannot decode
+	case err == nil || form.Has(name): // PostFormValue also skips the pairs that it cannot decode
 		return form[name], nil
 	case bytes.Count(body, []byte("&")) >= maxParameters:
 		return nil, errTooManyParameters
@@ -147,15 +162,20 @@ func multipartValues(body []byte, boundary, name string) (values []string, err e
 		if err == io.EOF {
 			return values, nil
 		}
-		if err == nil && part.FormName() == name && part.FileName() == "" && len(values) < 2 {
-			var value []byte
-			value, err = io.ReadAll(io.LimitReader(part, MaxBody+1))
+		if err != nil {
+			return nil, errInvalidForm
+		}
+
+		isField := part.FormName() == name && part.FileName() == ""
+		if isField && len(values) < 2 {
+			value, err := io.ReadAll(io.LimitReader(part, MaxBody+1))
+			if err != nil {
+				return nil, errInvalidForm
+			}
 			values = slices.Compact(append(values, string(value)))
 		}
-		if err == nil {
-			_, err = io.Copy(io.Discard, part)
-		}
-		if err != nil {
+
+		if _, err := io.Copy(io.Discard, part); err != nil {
 			return nil, errInvalidForm
 		}
 	}

@@ -49,6 +49,7 @@ func Hash(f Func) Func {
 		if value == "" {
 			return "", missing("value to hash", "")
 		}
+
 		sum := sha256.Sum256([]byte(value))
 		return hex.EncodeToString(sum[:]), nil
 	}
@@ -114,10 +115,10 @@ func malformed(source, name, detail string) error {
 	return &Error{Source: source, Name: name, Err: ErrMalformed, Detail: detail}
 }
 
-// one returns the single value of a source that can be repeated. It rejects different values,
+// singleValue returns the value of a source that can be repeated. It rejects different values,
 // because parsers disagree on whether to use the first, the last or all of them. A client could
 // otherwise lock one value while the handler uses another.
-func one(source, name string, values []string) (string, error) {
+func singleValue(source, name string, values []string) (string, error) {
 	if len(values) == 0 {
 		return "", missing(source, name)
 	}
@@ -152,6 +153,7 @@ func Join(parts ...Func) Func {
 			if value == "" {
 				return "", missing("part "+strconv.Itoa(i+1)+" of the key", "")
 			}
+
 			if i > 0 {
 				key = append(key, ':')
 			}
@@ -169,6 +171,7 @@ func appendEscaped(key []byte, s string) []byte {
 		if i < 0 {
 			return append(key, s...)
 		}
+
 		key = append(key, s[:i]...)
 		if s[i] == ':' {
 			key = append(key, "%3A"...)
@@ -199,10 +202,7 @@ func FirstOf(fs ...Func) Func {
 	return func(r *http.Request) (string, error) {
 		var none noneOf
 		for i, f := range fs {
-			value, err := f(r)
-			if err == nil && value == "" {
-				err = missing("key function "+strconv.Itoa(i+1), "")
-			}
+			value, err := requireValue(r, f, i)
 			if err == nil {
 				return value, nil
 			}
@@ -215,6 +215,16 @@ func FirstOf(fs ...Func) Func {
 	}
 }
 
+// requireValue calls f, and converts an empty value to ErrMissing. index is the position of f among
+// the arguments of FirstOf or Sorted.
+func requireValue(r *http.Request, f Func, index int) (string, error) {
+	value, err := f(r)
+	if err == nil && value == "" {
+		return "", missing("key function "+strconv.Itoa(index+1), "")
+	}
+	return value, err
+}
+
 // noneOf holds one ErrMissing error for each Func of a FirstOf.
 type noneOf []error
 
@@ -223,11 +233,9 @@ func (e noneOf) Unwrap() []error { return e }
 func (e noneOf) Error() string {
 	var s strings.Builder
 	for i, err := range e {
-		if i > 0 {
-			s.WriteString("; ")
-		}
 		text := err.Error()
 		if i > 0 {
+			s.WriteString("; ")
 			text = strings.TrimPrefix(text, "keyfuncs: ")
 		}
 		s.WriteString(text)
@@ -254,15 +262,13 @@ func Sorted(a, b Func) (first, second Func) {
 		return func(r *http.Request) (string, error) {
 			var keys [2]string
 			for i, f := range []Func{a, b} {
-				key, err := f(r)
+				key, err := requireValue(r, f, i)
 				if err != nil {
 					return "", err
 				}
-				if key == "" {
-					return "", missing("key function "+strconv.Itoa(i+1), "")
-				}
 				keys[i] = key
 			}
+
 			slices.Sort(keys[:])
 			return keys[index], nil
 		}

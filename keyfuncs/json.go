@@ -39,14 +39,17 @@ func JSON(path string) Func {
 		if err != nil {
 			return "", bodyError(source, path, err)
 		}
+
 		// The buffer never changes, so gjson can read it without a copy.
 		value := gjson.Parse(unsafe.String(unsafe.SliceData(doc), len(doc)))
 		for _, segment := range segments {
 			var problem string
-			if value, problem = member(value, segment); problem != "" {
+			value, problem = child(value, segment)
+			if problem != "" {
 				return "", malformed(source, path, problem)
 			}
 		}
+
 		text, problem := scalar(value)
 		if problem != "" {
 			return "", malformed(source, path, problem)
@@ -61,35 +64,40 @@ func JSON(path string) Func {
 	}
 }
 
-// member returns the child of value with a key or index, or the zero Result.
-func member(value gjson.Result, segment string) (found gjson.Result, problem string) {
+// child returns the child of value with a key or index, or the zero Result.
+func child(value gjson.Result, segment string) (found gjson.Result, problem string) {
 	switch {
 	case value.Type == gjson.Null: // null, or absent since an earlier segment
 		return gjson.Result{}, ""
 	case value.IsObject():
-		return memberOf(value, segment)
+		return objectMember(value, segment)
 	case value.IsArray():
-		index, err := strconv.ParseUint(segment, 10, 31)
-		if err != nil {
-			return gjson.Result{}, "an array is where an object should be"
-		}
-		value.ForEach(func(_, element gjson.Result) bool {
-			if index == 0 {
-				found = element
-				return false
-			}
-			index--
-			return true
-		})
-		return found, ""
+		return arrayElement(value, segment)
 	}
 	return gjson.Result{}, "a plain value is where an object should be"
 }
 
-// memberOf rejects ambiguous keys. gjson takes the first of two equal keys, but
+func arrayElement(array gjson.Result, segment string) (found gjson.Result, problem string) {
+	toSkip, err := strconv.ParseUint(segment, 10, 31)
+	if err != nil {
+		return gjson.Result{}, "an array is where an object should be"
+	}
+
+	array.ForEach(func(_, element gjson.Result) bool {
+		if toSkip == 0 {
+			found = element
+			return false
+		}
+		toSkip--
+		return true
+	})
+	return found, ""
+}
+
+// objectMember rejects ambiguous keys. gjson takes the first of two equal keys, but
 // encoding/json takes the last and ignores case. A client that sent both could
 // lock one value while the handler works on the other.
-func memberOf(object gjson.Result, name string) (found gjson.Result, problem string) {
+func objectMember(object gjson.Result, name string) (found gjson.Result, problem string) {
 	count := 0
 	object.ForEach(func(key, value gjson.Result) bool {
 		if !strings.EqualFold(key.Str, name) {
@@ -102,6 +110,7 @@ func memberOf(object gjson.Result, name string) (found gjson.Result, problem str
 		count++
 		return count < 2
 	})
+
 	if count > 1 {
 		problem = "a key is given more than once"
 	}
@@ -130,6 +139,7 @@ func number(raw string) (text, problem string) {
 	if !strings.ContainsAny(raw, ".eE") && raw != "-0" {
 		return raw, ""
 	}
+
 	f, err := strconv.ParseFloat(raw, 64)
 	if err != nil {
 		return "", "a number is out of range"
@@ -144,29 +154,34 @@ func number(raw string) (text, problem string) {
 func mustPath(path string) []string {
 	var segments []string
 	var segment []byte
-	end := func() {
+	endSegment := func() {
 		if len(segment) == 0 {
-			panic("keyfuncs: JSON: path " + strconv.Quote(path) + ": a key is empty")
+			panic(invalidPath(path, "a key is empty"))
 		}
 		segments = append(segments, string(segment))
 		segment = nil
 	}
+
 	for i := 0; i < len(path); i++ {
-		c := path[i]
-		switch {
-		case c == '.':
-			end()
-			continue
-		case c == '\\':
-			if i++; i == len(path) {
-				panic("keyfuncs: JSON: path " + strconv.Quote(path) + ": nothing follows the last backslash")
+		switch c := path[i]; c {
+		case '.':
+			endSegment()
+		case '\\':
+			i++
+			if i == len(path) {
+				panic(invalidPath(path, "nothing follows the last backslash"))
 			}
-			c = path[i]
-		case strings.IndexByte("*?#|@!{}[]()", c) >= 0:
-			panic("keyfuncs: JSON: path " + strconv.Quote(path) + ": only keys and indexes with dots between make a key; write \\" + string(c) + " for the character itself")
+			segment = append(segment, path[i])
+		case '*', '?', '#', '|', '@', '!', '{', '}', '[', ']', '(', ')': // gjson's operators
+			panic(invalidPath(path, "only keys and indexes with dots between make a key; write \\"+string(c)+" for the character itself"))
+		default:
+			segment = append(segment, c)
 		}
-		segment = append(segment, c)
 	}
-	end()
+	endSegment()
 	return segments
+}
+
+func invalidPath(path, problem string) string {
+	return "keyfuncs: JSON: path " + strconv.Quote(path) + ": " + problem
 }

@@ -38,14 +38,17 @@ func RemoteIP(trusted ...netip.Prefix) Func {
 	for i, p := range trusted {
 		proxies[i] = mustTrust(p)
 	}
+
 	return func(r *http.Request) (string, error) {
 		client, ok := parseIP(r.RemoteAddr)
 		if !ok {
 			return "", missing("remote address", "")
 		}
+
 		if proxies.contain(client) {
 			for entry := range fromRight(r.Header["X-Forwarded-For"]) {
-				if client, ok = parseIP(entry); !ok {
+				client, ok = parseIP(entry)
+				if !ok {
 					return "", malformed("header", "X-Forwarded-For", "holds what is not an address")
 				}
 				if !proxies.contain(client) {
@@ -53,6 +56,7 @@ func RemoteIP(trusted ...netip.Prefix) Func {
 				}
 			}
 		}
+
 		if client.Is4() {
 			return client.String(), nil
 		}
@@ -67,6 +71,7 @@ func parseIP(s string) (netip.Addr, bool) {
 	if strings.HasPrefix(s, "[") && strings.HasSuffix(s, "]") {
 		bare = s[1 : len(s)-1]
 	}
+
 	addr, err := netip.ParseAddr(bare)
 	if err != nil {
 		withPort, err := netip.ParseAddrPort(s)
@@ -106,8 +111,10 @@ func mustTrust(p netip.Prefix) netip.Prefix {
 	if !p.IsValid() {
 		panic("keyfuncs: RemoteIP: a trusted prefix is invalid")
 	}
-	if p.Addr().Is4In6() && p.Bits() >= 96 {
-		p = netip.PrefixFrom(p.Addr().Unmap(), p.Bits()-96)
+
+	const mappedBits = 96 // length of the prefix of all IPv4-mapped addresses
+	if p.Addr().Is4In6() && p.Bits() >= mappedBits {
+		p = netip.PrefixFrom(p.Addr().Unmap(), p.Bits()-mappedBits)
 	}
 	if p.Bits() == 0 {
 		panic(fmt.Sprintf("keyfuncs: RemoteIP: trusting %v would let every client choose its address", p))

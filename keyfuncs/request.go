@@ -22,8 +22,9 @@ func Header(name string) Func {
 	mustName("Header", name)
 	canonical := http.CanonicalHeaderKey(name)
 	f := func(r *http.Request) (string, error) {
-		return one("header", name, r.Header[canonical])
+		return singleValue("header", name, r.Header[canonical])
 	}
+
 	switch canonical {
 	case "Host":
 		return Host
@@ -53,19 +54,19 @@ func Host(r *http.Request) (string, error) {
 // its key freely.
 func Bearer(r *http.Request) (string, error) { return hashedBearer(r) }
 
-var hashedBearer = Hash(func(r *http.Request) (string, error) {
+var hashedBearer = Hash(bearerToken)
+
+func bearerToken(r *http.Request) (string, error) {
 	const source = "bearer token"
-	value, err := one("header", "Authorization", r.Header["Authorization"])
+	value, err := singleValue("header", "Authorization", r.Header["Authorization"])
+	if errors.Is(err, ErrMissing) {
+		return "", missing(source, "")
+	}
 	if err != nil {
-		if errors.Is(err, ErrMissing) {
-			return "", missing(source, "")
-		}
 		return "", err
 	}
-	scheme, token := value, ""
-	if i := strings.IndexAny(value, " \t"); i >= 0 {
-		scheme, token = value[:i], strings.Trim(value[i:], " \t")
-	}
+
+	scheme, token := splitAuthorization(value)
 	if !strings.EqualFold(scheme, "Bearer") || token == "" {
 		return "", missing(source, "")
 	}
@@ -73,7 +74,15 @@ var hashedBearer = Hash(func(r *http.Request) (string, error) {
 		return "", malformed(source, "", "holds a space")
 	}
 	return token, nil
-})
+}
+
+func splitAuthorization(value string) (scheme, token string) {
+	i := strings.IndexAny(value, " \t")
+	if i < 0 {
+		return value, ""
+	}
+	return value[:i], strings.Trim(value[i:], " \t")
+}
 
 // Cookie returns a Func that reads a cookie. The value is hashed with [Hash], because cookies
 // are often secrets. Several cookies with this name and different values are ErrMalformed; a
@@ -85,7 +94,7 @@ func Cookie(name string) Func {
 		for _, c := range r.CookiesNamed(name) {
 			values = append(values, c.Value)
 		}
-		return one("cookie", name, values)
+		return singleValue("cookie", name, values)
 	})
 }
 
@@ -149,12 +158,14 @@ func PathValue(name string) Func {
 // unescapePathValue decodes a value that the router has cut from URL.RawPath, as
 // chi and echo do. A value that occurs in URL.Path is already decoded.
 func unescapePathValue(r *http.Request, value string) string {
-	if r.URL == nil || !strings.Contains(r.URL.RawPath, value) || strings.Contains(r.URL.Path, value) {
+	fromRawPath := r.URL != nil && strings.Contains(r.URL.RawPath, value) && !strings.Contains(r.URL.Path, value)
+	if !fromRawPath {
 		return value
 	}
 	if r.Context().Value(ginctx.ValuesKey{}) != nil {
 		return value // gin leaves a value escaped only if the application asks for that
 	}
+
 	if decoded, err := url.PathUnescape(value); err == nil {
 		return decoded
 	}
@@ -170,11 +181,12 @@ func Query(name string) Func {
 		if r.URL == nil || r.URL.RawQuery == "" {
 			return "", missing(source, name)
 		}
+
 		// URL.Query drops the pairs that it cannot decode, but other parsers keep them.
 		query, err := url.ParseQuery(r.URL.RawQuery)
 		if err != nil {
 			return "", malformed(source, name, "the query cannot be decoded")
 		}
-		return one(source, name, query[name])
+		return singleValue(source, name, query[name])
 	}
 }
