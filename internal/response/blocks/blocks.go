@@ -45,7 +45,8 @@ func (b Block) Append(dst []byte) []byte {
 	for _, n := range []int{b.Size, len(b.Flushes), len(b.Data)} {
 		dst = binary.AppendUvarint(dst, uint64(n))
 	}
-	return append(append(dst, b.Flushes...), b.Data...)
+	dst = append(dst, b.Flushes...)
+	return append(dst, b.Data...)
 }
 
 // Parse reverses [Block.Append] for a block of up to [MaxSize] bytes at the start of stored. The
@@ -57,26 +58,33 @@ func Parse(stored string) (b Block, rest string, err error) {
 		if width <= 0 || n > uint64(limit) {
 			return Block{}, "", ErrDamaged
 		}
-		numbers[i], stored = int(n), stored[width:]
+		numbers[i] = int(n)
+		stored = stored[width:]
 	}
-	size, dataStart, end := numbers[0], numbers[1], numbers[1]+numbers[2]
+	size, flushesLen, dataLen := numbers[0], numbers[1], numbers[2]
+
+	end := flushesLen + dataLen
 	if end > len(stored) {
 		return Block{}, "", ErrDamaged
 	}
-	b, err = FromFields(size, stored[dataStart:end], stored[:dataStart])
+	b, err = FromFields(size, stored[flushesLen:end], stored[:flushesLen])
 	return b, stored[end:], err
 }
 
 // FromFields checks the fields of a stored block. The block shares its memory with the strings.
 func FromFields(size int, data, flushes string) (Block, error) {
 	b := Block{size, view(data), view(flushes)}
-	for rest, room := b.Flushes, uint64(size); len(rest) > 0; {
+
+	room := uint64(size) // body bytes after the previous flush point
+	for rest := b.Flushes; len(rest) > 0; {
 		distance, width := binary.Uvarint(rest)
 		if width <= 0 || distance > room {
 			return Block{}, ErrDamaged
 		}
-		rest, room = rest[width:], room-distance
+		rest = rest[width:]
+		room -= distance
 	}
+
 	if len(data) > size {
 		return Block{}, ErrDamaged
 	}
@@ -91,13 +99,16 @@ func Join(all []Block) (Block, error) {
 	if len(all) == 1 && !all[0].Compressed() {
 		return all[0], nil
 	}
+
 	joined := Block{Size: Len(all)}
 	joined.Data = make([]byte, joined.Size)
-	start, flushed := 0, 0
+	start := 0   // offset of b in joined
+	flushed := 0 // offset of the previous flush point in joined
 	for _, b := range all {
 		if err := b.decode(joined.Data[start : start+b.Size]); err != nil {
 			return Block{}, err
 		}
+
 		for c := (Cursor{}); !c.AtEnd(b); {
 			if span := c.Next(b); span.Flush {
 				joined.Flushes = binary.AppendUvarint(joined.Flushes, uint64(start+span.To-flushed))
@@ -129,6 +140,7 @@ func (b Block) Compress() Block {
 		b.Data = compress(b.Data)
 		return b
 	}
+
 	last := memos.Get().(*memo)
 	defer memos.Put(last)
 	if !bytes.Equal(last.input, b.Data) {

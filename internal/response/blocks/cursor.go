@@ -32,7 +32,8 @@ func (c *Cursor) Next(b Block) Span {
 	if distance, width := binary.Uvarint(b.Flushes[c.nextFlush:]); width > 0 {
 		c.nextFlush += width
 		c.flushed += int(distance)
-		span.To, span.Flush = c.flushed, true
+		span.To = c.flushed
+		span.Flush = true
 	}
 	c.offset = span.To
 	return span
@@ -56,13 +57,14 @@ func (c *Cursor) Bytes(b Block, span Span) ([]byte, error) {
 
 // Each calls f for all spans of b, and stops at the first error.
 func (c *Cursor) Each(b Block, f func(p []byte, flush bool) error) error {
-	for c.Reset(); !c.AtEnd(b); {
+	c.Reset()
+	for !c.AtEnd(b) {
 		span := c.Next(b)
 		p, err := c.Bytes(b, span)
-		if err == nil {
-			err = f(p, span.Flush)
-		}
 		if err != nil {
+			return err
+		}
+		if err := f(p, span.Flush); err != nil {
 			return err
 		}
 	}
