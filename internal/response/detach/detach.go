@@ -28,17 +28,21 @@ type Timer struct {
 // expire with mu held.
 func (t *Timer) Start(mu *sync.Mutex, d time.Duration, expire func()) {
 	t.Stop()
+
 	var started *time.Timer
 	started = time.AfterFunc(d, func() {
 		mu.Lock()
 		defer mu.Unlock()
-		switch {
-		case t.current != started:
-		case t.LastRead != nil && time.Since(t.LastRead()) < d:
-			started.Reset(d - time.Since(t.LastRead()))
-		default:
-			expire()
+		if t.current != started {
+			return // The Timer was stopped or restarted.
 		}
+
+		readRecently := t.LastRead != nil && time.Since(t.LastRead()) < d
+		if readRecently {
+			started.Reset(d - time.Since(t.LastRead()))
+			return
+		}
+		expire()
 	})
 	t.current = started
 }
