@@ -113,11 +113,16 @@ func Last(err error, trailer http.Header) Frame {
 	if err == nil {
 		return Encode(End, &trailer)
 	}
+
 	b := broken{Text: err.Error()}
-	d, ok := base.As[*middleware.DeniedError](err)
+	d, isDenial := base.As[*middleware.DeniedError](err)
 	switch {
-	case ok:
-		b.Why, b.Reason, b.RetryAfter, b.Detail, b.Header = denied, d.Reason, d.RetryAfter, d.Detail, d.Header
+	case isDenial:
+		b.Why = denied
+		b.Reason = d.Reason
+		b.RetryAfter = d.RetryAfter
+		b.Detail = d.Detail
+		b.Header = d.Header
 	case errors.Is(err, middleware.ErrNotShared), errors.Is(err, transcript.ErrBehind):
 		b.Why = notShared
 	case errors.Is(err, middleware.ErrRunFailed):

@@ -34,11 +34,13 @@ func (p Publisher) Run(running context.Context) error {
 			ctx, cancel := context.WithTimeoutCause(running, p.Heartbeat, errBeat)
 			err := wait(ctx)
 			cancel()
+
 			switch {
 			case err == errBeat:
 				err = p.Append(Beat)
 			case err != nil && err == context.Cause(running):
-				running, err = context.Background(), p.Append(Stopped)
+				running = context.Background() // Later waits must not end for the same cause.
+				err = p.Append(Stopped)
 			default:
 				return err
 			}
@@ -47,15 +49,19 @@ func (p Publisher) Run(running context.Context) error {
 			}
 		}
 	}
+
 	p.Reader.OnWriteDeadline(func(at time.Time) error { return p.Append(deadlineFrame(at)) })
-	err := await(p.sendStarted)
-	if err == nil {
-		err = await(p.sendHead)
+	if err := await(p.sendStarted); err != nil {
+		return err
 	}
-	for err == nil {
-		err = await(p.sendBody)
+	if err := await(p.sendHead); err != nil {
+		return err
 	}
-	return err
+	for {
+		if err := await(p.sendBody); err != nil {
+			return err
+		}
+	}
 }
 
 func (p Publisher) sendStarted(ctx context.Context) error {
@@ -76,7 +82,8 @@ func (p Publisher) sendHead(ctx context.Context) error {
 // sendBody waits for more of the body and sends one batch.
 func (p Publisher) sendBody(ctx context.Context) error {
 	var body blocks.Buffer
-	err := p.readBatch(ctx, &body)
+	readErr := p.readBatch(ctx, &body)
+
 	var batch []Frame
 	for _, b := range body.Blocks() {
 		if p.Compress && b.Size >= blocks.MinCompressed {
@@ -85,12 +92,13 @@ func (p Publisher) sendBody(ctx context.Context) error {
 			batch = appendPlain(batch, b)
 		}
 	}
+
 	if len(batch) > 0 {
 		if err := p.Append(batch...); err != nil {
 			return err
 		}
 	}
-	return err
+	return readErr
 }
 
 // readBatch waits only for the first part of a batch. It can add to body and return an error.
