@@ -27,8 +27,14 @@ func expire[T any](w http.ResponseWriter, setDeadline func(T, time.Time) error) 
 	// The HTTP/2 writer panics after its request has ended. Timeout middleware can end a
 	// request while the handler still runs.
 	defer func() { _ = recover() }()
+
 	for w := range chain(w, unwrapOrField) {
-		if d, ok := w.(T); ok && !errors.Is(setDeadline(d, time.Unix(1, 0)), http.ErrNotSupported) {
+		deadliner, ok := w.(T)
+		if !ok {
+			continue
+		}
+		err := setDeadline(deadliner, time.Unix(1, 0))
+		if !errors.Is(err, http.ErrNotSupported) {
 			return true
 		}
 	}
@@ -43,11 +49,14 @@ func expire[T any](w http.ResponseWriter, setDeadline func(T, time.Time) error) 
 func Abort(w http.ResponseWriter, r *http.Request) bool {
 	linger(w, r)
 	reached := FailWrites(w)
+
 	// In HTTP/1.0, closing the connection is the normal end of a response.
-	if r.ProtoMajor == 1 && (r.ProtoMinor == 0 || !reached) {
-		return reset(w) || reached
+	needsReset := r.ProtoMajor == 1 && (r.ProtoMinor == 0 || !reached)
+	if !needsReset {
+		return reached
 	}
-	return reached
+	closed := reset(w)
+	return closed || reached
 }
 
 // reset closes the connection with a TCP reset.
@@ -62,6 +71,7 @@ func reset(w http.ResponseWriter) bool {
 	if err != nil || conn == nil {
 		return errors.Is(err, http.ErrHijacked)
 	}
+
 	if tls, ok := conn.(interface{ NetConn() net.Conn }); ok {
 		conn = tls.NetConn()
 	}
@@ -95,8 +105,10 @@ func linger(w http.ResponseWriter, r *http.Request) {
 	if kind != "text/event-stream" && kind != "application/x-ndjson" {
 		return
 	}
+
 	pause := lingerTime
-	if r.Header.Get("Sec-Fetch-Mode") != "" || r.Header.Get("Origin") != "" {
+	fromBrowser := r.Header.Get("Sec-Fetch-Mode") != "" || r.Header.Get("Origin") != ""
+	if fromBrowser {
 		pause = fetchLingerTime
 	}
 	base.Sleep(r.Context(), pause)
@@ -122,10 +134,13 @@ const maxDepth = 100
 // chain yields w and the writers that next leads to, except this package's own.
 func chain(w http.ResponseWriter, next func(http.ResponseWriter) http.ResponseWriter) iter.Seq[http.ResponseWriter] {
 	return func(yield func(http.ResponseWriter) bool) {
-		for w, depth := w, 0; w != nil && depth < maxDepth; w, depth = next(w), depth+1 {
-			if !is[*Writer](w) && !is[anyView](w) && !yield(w) {
+		current := w
+		for depth := 0; current != nil && depth < maxDepth; depth++ {
+			own := is[*Writer](current) || is[anyView](current)
+			if !own && !yield(current) {
 				return
 			}
+			current = next(current)
 		}
 	}
 }
@@ -147,6 +162,7 @@ func unwrapOrField(w http.ResponseWriter) http.ResponseWriter {
 	if v.Kind() != reflect.Struct {
 		return nil
 	}
+
 	// Unexported fields stay private: the writer inside http.TimeoutHandler's wrapper, for
 	// example, may already serve another request.
 	for _, f := range reflect.VisibleFields(v.Type()) {

@@ -26,6 +26,8 @@ func LateError(ctx context.Context, status int, header http.Header) bool {
 // DiscardLateError makes w discard a [LateError] of the handler with the context ctx. Nested
 // guards can share w, so call DiscardLateError with the result after the handler has returned.
 func (w *Writer) DiscardLateError(ctx context.Context) (previous context.Context) {
-	previous, w.handler, w.discarding = w.handler, ctx, false
+	previous = w.handler
+	w.handler = ctx
+	w.discarding = false
 	return previous
 }

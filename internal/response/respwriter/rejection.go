@@ -49,10 +49,13 @@ func (r *Rejection) Set(err error) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.err == nil {
-		r.rejected, r.othersRan = make(map[string]bool), false
+		r.rejected = make(map[string]bool)
+		r.othersRan = false
 	}
-	r.err, r.rejected[goroutineID()] = err, true
+	r.err = err
+	r.rejected[goroutineID()] = true
 	r.sent.Store(false)
 }
 
@@ -64,7 +67,10 @@ func (r *Rejection) Admit() {
 	caller := goroutineID()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.othersRan = r.othersRan || !r.rejected[caller]
+
+	if !r.rejected[caller] {
+		r.othersRan = true
+	}
 	delete(r.rejected, caller)
 	if len(r.rejected) == 0 {
 		r.err = nil

@@ -47,14 +47,17 @@ func Monitor(w http.ResponseWriter) (http.ResponseWriter, *Writer) {
 	if v, ok := w.(anyView); ok {
 		return w, v.writer()
 	}
+
 	t := new(Writer)
 	wrapped := t.Wrap(w, nil)
 	if p, ok := w.(Progress); ok {
 		if p.Written() {
-			t.status, t.size = p.Status(), p.Size()
+			t.status = p.Status()
+			t.size = p.Size()
 		}
 		return wrapped, t
 	}
+
 	if _, ok := w.(serverWriter); ok {
 		switch v := wrapped.(type) {
 		case viewFHR:
@@ -63,10 +66,17 @@ func Monitor(w http.ResponseWriter) (http.ResponseWriter, *Writer) {
 			return http2View{serverView(v)}, t
 		}
 	}
-	if is[unwrapper](w) && !is[closeNotifier](w) && !is[writeDeadliner](w) && !is[errorFlusher](w) {
+
+	if is[unwrapper](w) && !hasServerMethods(w) {
 		return wrapped, t
 	}
 	return t.snoop(), t
+}
+
+// hasServerMethods reports whether w has a method of net/http's writers for which a plain view is
+// not an exact match.
+func hasServerMethods(w http.ResponseWriter) bool {
+	return is[closeNotifier](w) || is[writeDeadliner](w) || is[errorFlusher](w)
 }
 
 // serverWriter is the method set that net/http's HTTP/1 and HTTP/2 writers have in common.
