@@ -29,8 +29,11 @@ type capture struct {
 
 // wrap returns the writer for the handler.
 func (c *capture) wrap(w http.ResponseWriter, hooks respwriter.Hooks) http.ResponseWriter {
-	c.client.ResponseWriter, c.before, c.header = w, w.Header().Clone(), w.Header().Clone()
+	c.client.ResponseWriter = w
+	c.before = w.Header().Clone()
 	c.synced = c.before
+
+	c.header = w.Header().Clone()
 	if c.header == nil {
 		c.header = make(http.Header)
 	}
@@ -51,24 +54,29 @@ const roleHeader = "X-Reqlock"
 // makes such changes through a writer that outer middleware has saved, for example when it saves a
 // session. Each call of Header pulls, so the changes through both writers keep their order.
 func (c *capture) pullHeader() {
-	h, changed := c.client.Header(), false
+	h := c.client.Header()
+	changed := false
 	for name, lines := range h {
 		old, existed := c.synced[name]
 		if name == roleHeader || (existed && slices.Equal(old, lines)) {
 			continue
 		}
+
 		changed = true
-		if isList(name) && hasPrefix(lines, old) && !slices.Equal(c.header[name], lines) {
+		appended := isList(name) && hasPrefix(lines, old)
+		if appended && !slices.Equal(c.header[name], lines) {
 			lines = slices.Concat(c.header[name], lines[len(old):])
 		}
 		c.header[name] = slices.Clone(lines)
 	}
+
 	for name := range c.synced {
 		if _, ok := h[name]; !ok {
 			changed = true
 			delete(c.header, name)
 		}
 	}
+
 	if changed {
 		c.synced = h.Clone()
 		delete(c.synced, roleHeader)
@@ -106,20 +114,30 @@ func (c *capture) commit(status int) bool {
 		return false
 	}
 	if respwriter.Informational(status) {
-		c.pullHeader()
-		h := c.client.Header()
-		saved := h.Clone()
-		c.applyHeader()
-		c.client.WriteHeader(status)
-		clear(h) // The final response can have different headers.
-		maps.Copy(h, saved)
+		c.sendInformational(status)
 		return false
 	}
+
 	c.applyHeader()
 	c.client.WriteHeader(status) // panics on an invalid status
-	c.status, c.length = status, contentLength(c.header)
+	c.status = status
+	c.length = contentLength(c.header)
 	c.pullCookies()
 	return true
+}
+
+// sendInformational sends an interim response. It then restores the client's header, because the
+// final response can have different headers.
+func (c *capture) sendInformational(status int) {
+	c.pullHeader()
+	h := c.client.Header()
+	saved := h.Clone()
+
+	c.applyHeader()
+	c.client.WriteHeader(status)
+
+	clear(h)
+	maps.Copy(h, saved)
 }
 
 // applyHeader copies the handler's changes to the client's header.
@@ -148,6 +166,7 @@ func (c *capture) checkWrite(n int) error {
 	case c.writer.Hijacked():
 		return http.ErrHijacked
 	case n == 0:
+		return nil
 	case c.status == http.StatusNoContent, c.status == http.StatusNotModified:
 		return http.ErrBodyNotAllowed
 	case c.length >= 0 && c.size+n > c.length:

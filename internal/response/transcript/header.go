@@ -19,15 +19,17 @@ type Changes struct {
 // Diff returns the changes from one header to another. It keeps no reference to either.
 func Diff(before, after http.Header) (c Changes) {
 	for name, lines := range after {
-		was, there := before[name]
-		switch {
-		case there && slices.Equal(was, lines):
-		case len(was) > 0 && hasPrefix(lines, was):
-			c.added = with(c.added, name, lines[len(was):])
-		default:
+		old, existed := before[name]
+		if existed && slices.Equal(old, lines) {
+			continue
+		}
+		if len(old) > 0 && hasPrefix(lines, old) {
+			c.added = with(c.added, name, lines[len(old):])
+		} else {
 			c.set = with(c.set, name, lines)
 		}
 	}
+
 	for name := range before {
 		if _, ok := after[name]; !ok {
 			c.deleted = append(c.deleted, name)
@@ -192,7 +194,8 @@ var momentary = map[string]bool{
 func Momentary(name string) bool {
 	name = http.CanonicalHeaderKey(strings.TrimPrefix(name, http.TrailerPrefix))
 	isRateLimit := strings.Contains(name, "Ratelimit") || strings.Contains(name, "Rate-Limit")
-	return momentary[name] || OfConnection(name) || isRateLimit || strings.HasPrefix(name, "Access-Control-")
+	isCORS := strings.HasPrefix(name, "Access-Control-")
+	return momentary[name] || OfConnection(name) || isRateLimit || isCORS
 }
 
 // Storable returns the changes that also apply to a later response. It omits the [Momentary]

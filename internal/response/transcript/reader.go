@@ -52,22 +52,25 @@ func (t *Transcript) remove(r *Reader) {
 	if _, ok := t.readers[r]; !ok {
 		return
 	}
+
 	delete(t.readers, r)
 	t.account()
 	t.reached(r.offset, t.body.Size())
-	t.left = t.left || r.offset == t.furthest
-	t.ease()
+	if r.offset == t.furthest {
+		t.furthestStale = true
+	}
+	t.wakeWriter()
 }
 
 // Begun waits until [Transcript.Begin] is called. If that has happened, Begun succeeds even
 // if ctx is cancelled. It returns the same errors as Head.
 func (r *Reader) Begun(ctx context.Context) error {
-	there := func() (bool, error) { return r.t.begun || r.t.head != nil, nil }
-	err := r.wait(ctx, there)
+	hasBegun := func() (bool, error) { return r.t.begun || r.t.head != nil, nil }
+	err := r.wait(ctx, hasBegun)
 	if err != nil && ctx.Err() != nil {
 		r.t.mu.Lock()
 		defer r.t.mu.Unlock()
-		if ok, _ := there(); ok {
+		if ok, _ := hasBegun(); ok {
 			return nil
 		}
 	}
@@ -121,6 +124,7 @@ func (r *Reader) Next(ctx context.Context) (p []byte, flush bool, err error) {
 	if err != nil {
 		return nil, false, err
 	}
+
 	p, err = r.cursor.Bytes(block, span) // without the mutex, because it can decompress
 	return p, span.Flush, err
 }
@@ -133,17 +137,18 @@ func (t *Transcript) advanced(r *Reader, from int64) {
 	t.reached(from, r.offset)
 	if r.offset > t.furthest {
 		t.furthest = r.offset
-		t.ease()
+		t.wakeWriter()
 	}
 }
 
-// wait blocks until there returns true or an error, the transcript ends, or ctx is
-// cancelled.
-func (r *Reader) wait(ctx context.Context, there func() (bool, error)) error {
+// wait blocks until ready returns true or an error, the transcript ends, or ctx is
+// cancelled. It calls ready with the mutex held.
+func (r *Reader) wait(ctx context.Context, ready func() (bool, error)) error {
 	for {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
+
 		r.t.mu.Lock()
 		if at, ok := r.newDeadline(); ok {
 			r.t.mu.Unlock()
@@ -152,26 +157,33 @@ func (r *Reader) wait(ctx context.Context, there func() (bool, error)) error {
 			}
 			continue
 		}
-		ok, err := there()
-		switch {
-		case ok || err != nil:
-		case r.t.cause != nil:
-			err = r.t.cause
-		case r.t.ended:
-			err = io.EOF
-		default:
-			changed := r.t.nextChange()
-			r.t.mu.Unlock()
-			select {
-			case <-changed:
-				continue
-			case <-ctx.Done():
-				return context.Cause(ctx)
-			}
+
+		ok, err := ready()
+		if !ok && err == nil {
+			err = r.t.endError()
 		}
+		if ok || err != nil {
+			r.t.mu.Unlock()
+			return err
+		}
+
+		changed := r.t.nextChange()
 		r.t.mu.Unlock()
-		return err
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
 	}
+}
+
+// endError returns the cause of an abort, io.EOF for a complete response, or nil if the transcript
+// has not ended. The mutex is held.
+func (t *Transcript) endError() error {
+	if t.ended && t.cause == nil {
+		return io.EOF
+	}
+	return t.cause
 }
 
 // nextChange returns a channel that the next change closes. The mutex is held.
@@ -187,13 +199,19 @@ func (r *Reader) nextSpan() (blocks.Block, blocks.Span) {
 	t := r.t
 	last := t.gone + len(t.body.Blocks()) - 1
 	for r.block < t.gone || (r.block < last && r.cursor.AtEnd(t.block(r.block))) {
-		r.block, r.plain = r.block+1, nil
+		r.block++
+		r.plain = nil
 		r.cursor.Reset()
 	}
-	if flush := r.owesFlush; flush || last < 0 {
+
+	if r.owesFlush {
 		r.owesFlush = false
-		return blocks.Block{}, blocks.Span{Flush: flush}
+		return blocks.Block{}, blocks.Span{Flush: true}
 	}
+	if last < 0 { // The body is still empty.
+		return blocks.Block{}, blocks.Span{}
+	}
+
 	block := t.block(r.block)
 	if r.plain != nil {
 		block.Data = r.plain
@@ -213,13 +231,17 @@ type patience struct {
 	slow   int   // number of readers before target
 }
 
-// await waits until all readers are at an offset, or patience ends. The mutex is held.
+// await waits until all readers are at an offset, or patience ends. The caller holds the mutex,
+// which await releases during the wait.
 func (t *Transcript) await(offset int64) {
 	p := &t.patience
 	if size := t.body.Size(); size >= p.size {
-		p.left, p.size = maxPatience, size+t.limit.Bytes
+		p.left = maxPatience
+		p.size = size + t.limit.Bytes
 	}
-	p.target, p.slow = offset, 0
+
+	p.target = offset
+	p.slow = 0
 	for r := range t.readers {
 		if r.offset < offset {
 			p.slow++
@@ -228,20 +250,23 @@ func (t *Transcript) await(offset int64) {
 	if p.slow == 0 || p.left <= 0 {
 		return
 	}
+
 	begun := time.Now()
 	timer := time.NewTimer(p.left)
 	defer timer.Stop()
-	for over := false; p.slow > 0 && !over; {
-		t.eased = make(chan struct{})
-		eased := t.eased
+	timedOut := false
+	for p.slow > 0 && !timedOut {
+		wake := make(chan struct{})
+		t.writerWake = wake
 		t.mu.Unlock()
 		select {
-		case <-eased:
+		case <-wake:
 		case <-timer.C:
-			over = true
+			timedOut = true
 		}
 		t.mu.Lock()
 	}
+
 	p.left -= time.Since(begun)
 	p.slow = 0
 }
@@ -252,7 +277,7 @@ func (t *Transcript) reached(from, to int64) {
 	if p.slow > 0 && from < p.target && to >= p.target {
 		p.slow--
 		if p.slow == 0 {
-			t.ease()
+			t.wakeWriter()
 		}
 	}
 }

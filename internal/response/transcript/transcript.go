@@ -29,25 +29,25 @@ type Transcript struct {
 	limit  blocks.Limit
 	window int64 // how far the writer may be ahead of the fastest reader
 
-	mu       sync.Mutex
-	changed  chan struct{} // closed on the next change; nil if no reader waits
-	begun    bool          // whether the handler has started
-	head     *Head         // nil: not committed
-	body     blocks.Buffer
-	memory   memlimit.Hold
-	gone     int   // number of discarded blocks
-	start    int64 // body offset of the first kept byte
-	ended    bool
-	cause    error       // the reason for an abort; nil if the response is complete
-	trailer  http.Header // set at the end
-	readers  map[*Reader]struct{}
-	furthest int64         // offset of the fastest reader
-	left     bool          // whether that reader has left, so furthest is stale
-	eased    chan struct{} // closed to wake Write; nil if Write is not waiting
-	patience patience
-	deadline writeDeadline
-	unpaced  bool // set by StopPacing
-	eager    bool // set by WriteAhead
+	mu            sync.Mutex
+	changed       chan struct{} // closed on the next change; nil if no reader waits
+	begun         bool          // whether the handler has started
+	head          *Head         // nil: not committed
+	body          blocks.Buffer
+	memory        memlimit.Hold
+	gone          int   // number of discarded blocks
+	start         int64 // body offset of the first kept byte
+	ended         bool
+	cause         error       // the reason for an abort; nil if the response is complete
+	trailer       http.Header // set at the end
+	readers       map[*Reader]struct{}
+	furthest      int64         // offset of the fastest reader
+	furthestStale bool          // whether that reader has left
+	writerWake    chan struct{} // closed to wake Write; nil if Write is not waiting
+	patience      patience
+	deadline      writeDeadline
+	unpaced       bool // set by StopPacing
+	eager         bool // set by WriteAhead
 }
 
 // maxWindow is the upper limit of Transcript.window.
@@ -73,7 +73,7 @@ func (t *Transcript) Begin() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.begun = true
-	t.change()
+	t.wakeReaders()
 }
 
 // Commit sets the head. It must be called before Write. Only the first call has an effect.
@@ -82,7 +82,7 @@ func (t *Transcript) Commit(h Head) {
 	defer t.mu.Unlock()
 	if t.head == nil {
 		t.head = &h
-		t.change()
+		t.wakeReaders()
 	}
 }
 
@@ -102,24 +102,39 @@ func appendTo[T []byte | string](t *Transcript, p T) (int, error) {
 		t.mu.Unlock()
 		return len(p), nil
 	}
+
 	before := t.body.Size()
 	blocks.Write(&t.body, p)
-	t.change()
+	t.wakeReaders()
+
 	t.pack(before)
 	if n, start := t.excess(before); n > 0 {
 		t.await(start)
 		t.trim(n, start)
 	}
 	t.account()
-	for t.paced() && t.body.Size()-t.pace() > t.window && !(t.eager && t.keepsAll()) {
-		t.eased = make(chan struct{})
-		eased := t.eased
+
+	for t.writerMustWait() {
+		wake := make(chan struct{})
+		t.writerWake = wake
 		t.mu.Unlock()
-		<-eased
+		<-wake
 		t.mu.Lock()
 	}
 	t.mu.Unlock()
 	return len(p), nil
+}
+
+// writerMustWait reports whether the writer is too far ahead of the fastest reader. The mutex is held.
+func (t *Transcript) writerMustWait() bool {
+	if !t.paced() {
+		return false
+	}
+	if lead := t.body.Size() - t.pace(); lead <= t.window {
+		return false
+	}
+	mayWriteAhead := t.eager && t.keepsAll()
+	return !mayWriteAhead
 }
 
 // StopPacing lets Write continue even if all readers are stalled. From then on, the fastest
@@ -128,7 +143,7 @@ func (t *Transcript) StopPacing() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.unpaced = true
-	t.ease()
+	t.wakeWriter()
 }
 
 // WriteAhead lets Write ignore slow readers while the transcript keeps the whole body.
@@ -142,8 +157,9 @@ func (t *Transcript) paced() bool { return len(t.readers) > 0 && !t.unpaced }
 
 // pace returns the offset of the fastest reader. The mutex is held.
 func (t *Transcript) pace() int64 {
-	if t.left { // Recompute lazily, because all readers can leave at once.
-		t.left, t.furthest = false, 0
+	if t.furthestStale { // Recompute lazily, because all readers can leave at once.
+		t.furthestStale = false
+		t.furthest = 0
 		for r := range t.readers {
 			t.furthest = max(t.furthest, r.offset)
 		}
@@ -151,11 +167,11 @@ func (t *Transcript) pace() int64 {
 	return t.furthest
 }
 
-// ease wakes a blocked Write. The mutex is held.
-func (t *Transcript) ease() {
-	if t.eased != nil {
-		close(t.eased)
-		t.eased = nil
+// wakeWriter wakes a blocked Write. The mutex is held.
+func (t *Transcript) wakeWriter() {
+	if t.writerWake != nil {
+		close(t.writerWake)
+		t.writerWake = nil
 	}
 }
 
@@ -165,7 +181,7 @@ func (t *Transcript) Flush() {
 	defer t.mu.Unlock()
 	if !t.ended {
 		t.body.Flush()
-		t.change()
+		t.wakeReaders()
 	}
 }
 
@@ -182,14 +198,16 @@ func (t *Transcript) end(cause error, trailer http.Header) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if !t.ended {
-		t.ended, t.cause, t.trailer = true, cause, trailer
+		t.ended = true
+		t.cause = cause
+		t.trailer = trailer
 		t.account()
-		t.change()
+		t.wakeReaders()
 	}
 }
 
-// change wakes the waiting readers. The mutex is held.
-func (t *Transcript) change() {
+// wakeReaders wakes the readers that wait for a change. The mutex is held.
+func (t *Transcript) wakeReaders() {
 	if t.changed != nil {
 		close(t.changed)
 		t.changed = nil
@@ -207,11 +225,15 @@ func (t *Transcript) pack(upTo int64) {
 	if !ok || end > upTo || t.start > 0 {
 		return
 	}
+
 	slowest := upTo
 	for r := range t.readers {
 		slowest = min(slowest, r.offset)
 	}
-	if index := t.gone + len(t.body.Packed()); slowest < end && end-slowest < int64(t.block(index).Size) {
+
+	index := t.gone + len(t.body.Packed()) // the next block to pack
+	slowestInsideBlock := slowest < end && end-slowest < int64(t.block(index).Size)
+	if slowestInsideBlock {
 		// Packing now reuses the work of replay and resume, which have just compressed the same bytes.
 		for r := range t.readers {
 			if r.block == index {
@@ -239,15 +261,18 @@ func (t *Transcript) excess(upTo int64) (n int, start int64) {
 	if t.keepsAll() {
 		return 0, start
 	}
+
 	upTo = min(upTo, t.body.Size()-t.limit.Bytes)
 	if t.paced() {
 		upTo = min(upTo, t.pace()) // The fastest reader is never dropped.
 	}
+
 	for _, b := range t.body.Blocks() {
 		if start+int64(b.Size) > upTo {
 			break
 		}
-		n, start = n+1, start+int64(b.Size)
+		n++
+		start += int64(b.Size)
 	}
 	return n, start
 }
@@ -262,8 +287,10 @@ func (t *Transcript) trim(n int, start int64) {
 			r.owesFlush = r.owesFlush || !r.cursor.AtEnd(t.block(r.block))
 		}
 	}
+
 	t.body.Drop(n)
-	t.start, t.gone = start, t.gone+n
+	t.start = start
+	t.gone += n
 }
 
 // block returns a kept block. The index counts discarded blocks too.
