@@ -46,25 +46,30 @@ func Do[T any](ctx context.Context, r *Runner, id string, f func(context.Context
 	if err != nil {
 		return v, false, r.wrap(err)
 	}
+
+	// A replay needs no lock.
 	found, err := r.ledger.Get(ctx, recordID)
 	if err != nil {
 		return v, false, r.wrap(err)
 	}
-	if found != nil && found.Fence == 0 {
+	if isWritten(found) {
 		return replay[T](ctx, r, recordID, found.Data)
 	}
+
 	a, err := r.begin(ctx, recordID)
 	if err != nil {
 		return v, false, r.wrap(err)
 	}
 	defer a.release(ctx)
-	switch found, err := a.Take(ctx, tagClaim); {
+
+	found, err = a.Take(ctx, tagClaim)
+	switch {
 	case err != nil:
 		return v, false, r.wrap(err)
-	case found == nil:
+	case found == nil: // This attempt has the claim.
 		v, err = run(a, f)
 		return v, false, err
-	case found.Fence == 0:
+	case isWritten(found):
 		return replay[T](ctx, r, recordID, found.Data)
 	case a.Abandoned:
 		return v, false, r.reportUnknown(ctx, recordID)
@@ -72,6 +77,9 @@ func Do[T any](ctx context.Context, r *Runner, id string, f func(context.Context
 		return v, false, r.wrap(ErrInProgress)
 	}
 }
+
+// isWritten reports whether a record exists and has an outcome. Only a claim has a fence.
+func isWritten(found *records.Record) bool { return found != nil && found.Fence == 0 }
 
 // replay returns the results of Do for a written record.
 func replay[T any](ctx context.Context, r *Runner, id records.ID, data string) (v T, replayed bool, err error) {
@@ -107,8 +115,14 @@ func (r *Runner) begin(ctx context.Context, id records.ID) (*attempt, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	claim := operation.Claim{
-		Ledger: r.ledger, ID: id, Fence: operation.Fence(lease), Keep: r.keep, Repeatable: r.repeatable, Immediate: r.transactional,
+		Ledger:     r.ledger,
+		ID:         id,
+		Fence:      operation.Fence(lease),
+		Keep:       r.keep,
+		Repeatable: r.repeatable,
+		Immediate:  r.transactional,
 	}
 	return &attempt{Claim: claim, runner: r, lease: lease}, nil
 }
@@ -125,27 +139,27 @@ func (a *attempt) write(ctx context.Context, data string) {
 
 // run calls f under the claim of a, and ends the claim.
 func run[T any](a *attempt, f func(context.Context) (T, error)) (v T, err error) {
-	r, ctx := a.runner, a.lease.Context()
+	r := a.runner
+	ctx := a.lease.Context()
 	storeCtx := &guard.Context{Context: context.WithoutCancel(ctx), Env: guard.From(ctx)}
 	storeCtx.Env.Problems = &r.problems
 	if err := context.Cause(ctx); err != nil {
 		a.Drop(storeCtx)
 		return v, r.wrap(err)
 	}
+
 	a.checkType = func(data string) error {
 		_, err := decode[T](data)
 		return err
 	}
-	ended := false
+
+	claimEnded := false
 	defer func() {
-		switch {
-		case ended:
-		case a.Repeatable:
-			a.Drop(storeCtx)
-		default:
-			a.write(storeCtx, tagUnknown)
+		if !claimEnded { // after a panic, runtime.Goexit or a lost lease
+			a.endWithoutOutcome(storeCtx)
 		}
 	}()
+
 	v, err = f(context.WithValue(ctx, attemptKey{}, a))
 	switch {
 	case !a.Repeatable && a.unknown.Load():
@@ -157,8 +171,18 @@ func run[T any](a *attempt, f func(context.Context) (T, error)) (v T, err error)
 	default:
 		a.Drop(storeCtx)
 	}
-	ended = true
+	claimEnded = true
 	return v, err
+}
+
+// endWithoutOutcome ends the claim of a function whose work may have taken effect. Only a repeatable
+// function can then run again.
+func (a *attempt) endWithoutOutcome(ctx context.Context) {
+	if a.Repeatable {
+		a.Drop(ctx)
+		return
+	}
+	a.write(ctx, tagUnknown)
 }
 
 var errNotCommitted = errors.New("the function returned no error, but the transaction of Save has not committed")
@@ -171,13 +195,17 @@ var notSaved = degrade.Problem{
 // finish stores v, the result of a successful function, unless Save has stored a result.
 func (a *attempt) finish(ctx context.Context, v any) error {
 	data, encodeErr := encode(v)
-	switch saved := a.saved.Load(); {
-	case !a.runner.transactional:
-	case saved == nil:
-		a.runner.problems.Report(ctx, notSaved, nil)
-	case *saved == data || *saved == "":
-		return a.confirmCommit(ctx)
+
+	if a.runner.transactional {
+		saved := a.saved.Load()
+		switch {
+		case saved == nil:
+			a.runner.problems.Report(ctx, notSaved, nil)
+		case *saved == data || *saved == "": // It is empty if Save could not encode its value.
+			return a.confirmCommit(ctx)
+		}
 	}
+
 	// If the function has saved another result, the store keeps that result only if it was committed.
 	if encodeErr != nil {
 		a.write(ctx, tagLost+encodeErr.Error())
@@ -193,7 +221,7 @@ func (a *attempt) confirmCommit(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if found != nil && found.Fence == 0 {
+	if isWritten(found) {
 		return nil
 	}
 	a.Drop(ctx)

@@ -40,6 +40,7 @@ var validName = regexp.MustCompile(`^[\w.-]{1,64}$`)
 // an ID can arrive again and the duration of the function.
 func New(l lock.Locker, name string, keep time.Duration, opts ...Option) (*Runner, error) {
 	r := &Runner{config: config{store: l, observer: lock.LogTo(nil)}, locks: l, name: name, keep: keep}
+
 	var errs []error
 	if !validName.MatchString(name) {
 		errs = append(errs, fmt.Errorf(`name %q: must have 1 to 64 letters, digits, ".", "-" and "_"`, name))
@@ -52,13 +53,18 @@ func New(l lock.Locker, name string, keep time.Duration, opts ...Option) (*Runne
 	if err := errors.Join(append(errs, err)...); err != nil {
 		return nil, fmt.Errorf("once: New: %w", err)
 	}
-	r.ledger, r.problems.Observer = operation.NewLedger(store, degrade.Once), r.observer
+
+	r.ledger = operation.NewLedger(store, degrade.Once)
+	r.problems.Observer = r.observer
 	return r, nil
 }
 
 func (r *Runner) openStore() (records.Store, error) {
 	set, err := stores.Open(r.store)
-	locks, kind := stores.KindOf(r.locks), stores.KindOf(r.store)
+	lockKind := stores.KindOf(r.locks)
+	storeKind := stores.KindOf(r.store)
+	onlyOneInMemory := (lockKind == stores.Memory) != (storeKind == stores.Memory)
+
 	switch {
 	case base.IsNil(r.locks):
 		return nil, stores.ErrNilLocker
@@ -66,11 +72,11 @@ func (r *Runner) openStore() (records.Store, error) {
 		return nil, errors.New("lock.Open does not exclude concurrent calls: use another Locker")
 	case err != nil:
 		return nil, err
-	case locks != stores.Unknown && (locks == stores.Memory) != (kind == stores.Memory):
+	case lockKind != stores.Unknown && onlyOneInMemory:
 		return nil, errors.New("WithStore: memlock works only within one process, so it cannot be combined with a shared Locker")
-	case r.transactional && kind != stores.PostgreSQL:
+	case r.transactional && storeKind != stores.PostgreSQL:
 		return nil, stores.Missing(r.store, "WithTransactions", "pglock.New")
-	case kind == stores.Memory:
+	case storeKind == stores.Memory:
 		return stores.InMemory(r.store, memoryStore{memrecords.New(memoryRecords, memoryBytes, recordEvicted)}), nil
 	case set.Records == nil:
 		return nil, fmt.Errorf("%w, in WithStore", stores.Missing(r.store, "records", "redislock, redsynclock, pglock or memlock"))
@@ -139,7 +145,10 @@ func WithRepeatable() Option {
 // If the function succeeds without Save, its result is stored as with [WithRepeatable], and the
 // observer receives a warning.
 func WithTransactions() Option {
-	return base.Option(nil, func(c *config) { c.transactional, c.repeatable = true, true })
+	return base.Option(nil, func(c *config) {
+		c.transactional = true
+		c.repeatable = true
+	})
 }
 
 // WithWait sets how long [Do] waits for a concurrent call with the same ID before it returns
