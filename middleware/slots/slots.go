@@ -77,23 +77,34 @@ type handle = slotpool.Handle
 // Create pools at start-up, because l keeps each pool until l is closed. Pools with the same Name
 // share their slots. On one Locker, such pools can differ only in Wait.
 func New(l lock.Locker, c Config) (*Pool, error) {
-	set, err := stores.Open(l)
-	switch {
-	case err != nil:
-	case stores.KindOf(l) == stores.Memory:
-		set.Slots = stores.InMemory(l, new(slotpool.Registry))
-	case set.Slots == nil:
-		err = stores.Missing(l, "slots", "redislock.New, redsynclock.New or memlock.New; the guard can keep its own Locker")
-	}
+	registry, err := openRegistry(l)
 	if err := errors.Join(c.check(), err); err != nil {
 		return nil, fmt.Errorf("slots: New: %w", err)
 	}
-	limits := slotpool.Limits{Size: c.Size, PerTenant: min(cmp.Or(c.PerTenant, c.Size), c.Size), MaxQueue: cmp.Or(c.MaxQueue, lock.DefaultMaxQueue)}
-	pool, err := set.Slots.Pool(c.Name, limits)
+
+	pool, err := registry.Pool(c.Name, slotpool.Limits{
+		Size:      c.Size,
+		PerTenant: min(cmp.Or(c.PerTenant, c.Size), c.Size),
+		MaxQueue:  cmp.Or(c.MaxQueue, lock.DefaultMaxQueue),
+	})
 	if err != nil {
 		return nil, fmt.Errorf("slots: New: %w", err)
 	}
 	return &Pool{slotpool.NewHandle(pool, cmp.Or(c.Wait, defaultWait))}, nil
+}
+
+// openRegistry returns the pools in the store of l.
+func openRegistry(l lock.Locker) (*slotpool.Registry, error) {
+	set, err := stores.Open(l)
+	switch {
+	case err != nil:
+		return nil, err
+	case stores.KindOf(l) == stores.Memory:
+		return stores.InMemory(l, new(slotpool.Registry)), nil
+	case set.Slots == nil:
+		return nil, stores.Missing(l, "slots", "redislock.New, redsynclock.New or memlock.New; the guard can keep its own Locker")
+	}
+	return set.Slots, nil
 }
 
 // Acquire waits for a slot. tenant can be any string. The error matches [ErrNoCapacity],
