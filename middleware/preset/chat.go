@@ -48,20 +48,31 @@ type ChatConfig struct {
 // Chat warns once. To accept that limit without a warning, pass your own WithJoin.
 func Chat(l lock.Locker, c ChatConfig, opts ...middleware.Option) (*middleware.Guard, error) {
 	b := builder{name: "Chat"}
-	user, session := b.required("User", c.User), b.required("Session", c.Session)
-	store, keep := b.store(l, c.Store), cmp.Or(c.Keep, 15*time.Minute)
+	user := b.required("User", c.User)
+	session := b.required("Session", c.Session)
+	store := b.store(l, c.Store)
+	keep := cmp.Or(c.Keep, 15*time.Minute)
+
 	b.opts = []middleware.Option{
-		middleware.WithCaller(user), middleware.WithDeny(middleware.OpenAIErrors), middleware.WithMaxHold(time.Hour),
+		middleware.WithCaller(user),
+		middleware.WithDeny(middleware.OpenAIErrors),
+		middleware.WithMaxHold(time.Hour),
 	}
-	if sharer, err := join.For(l, join.WithPrivate()); err == nil && !sharer.Across() && stores.KindOf(l) != stores.Memory {
+
+	sharer, err := join.For(l, join.WithPrivate())
+	missesOtherProcesses := err == nil && !sharer.Across() && stores.KindOf(l) != stores.Memory
+	if missesOtherProcesses {
 		b.add(middleware.WithJoin(localSharer{sharer}), nil)
 	} else {
 		b.add(middleware.WithJoin(sharer), err)
 	}
+
 	recorder, err := replay.For(store, keep)
 	b.add(middleware.WithReplay(recorder), err)
+
 	log, err := resume.For(store, resume.WithKeep(keep))
 	b.add(middleware.WithResume(log, user), err)
+
 	return b.build(l, keyfuncs.Join(user, session), opts)
 }
 

@@ -43,7 +43,9 @@ type PaymentsConfig struct {
 //	middleware.WithOutageWait(5 * time.Second)
 func Payments(l lock.Locker, c PaymentsConfig, opts ...middleware.Option) (*middleware.Guard, error) {
 	b := builder{name: "Payments"}
-	user, resource := b.required("User", c.User), b.required("Resource", c.Resource)
+	user := b.required("User", c.User)
+	resource := b.required("Resource", c.Resource)
+
 	b.opts = []middleware.Option{middleware.WithCaller(user), middleware.WithMaxHold(5 * time.Minute)}
 	rules := optional.PresetRules{KeyRequired: true, Configured: c.Keep != 0 || c.Store != nil}
 	b.addRecorder(b.store(l, c.Store), cmp.Or(c.Keep, 24*time.Hour), c.Transactions, rules, replay.WithRequiredKey())

@@ -69,8 +69,10 @@ func (b *builder) add(opt middleware.Option, err error) {
 // addRecorder adds a Recorder in the store of l.
 func (b *builder) addRecorder(l lock.Locker, keep time.Duration, transactions bool, rules optional.PresetRules, opts ...replay.Option) {
 	if transactions {
-		opts, rules.Configured = append(opts, replay.WithTransactions()), true
+		opts = append(opts, replay.WithTransactions())
+		rules.Configured = true
 	}
+
 	rec, err := replay.For(l, keep, opts...)
 	b.add(middleware.WithReplay(struct {
 		*replay.Recorder
