@@ -65,9 +65,11 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		writeError(w, r, http.StatusForbidden, "You are not allowed to use the lock inspector.")
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(r.Context(), requestTimeout)
 	defer cancel()
 	r = r.WithContext(ctx)
+
 	switch {
 	case r.Method == http.MethodGet, r.Method == http.MethodHead:
 		h.list(w, r)

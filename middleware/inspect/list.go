@@ -54,6 +54,7 @@ func (h *handler) list(w http.ResponseWriter, r *http.Request) {
 		h.backendFailed(w, r, err)
 		return
 	}
+
 	list := keyList{Keys: make([]row, len(page.Keys)), Next: h.mask.encode(page.Next)}
 	for i, held := range page.Keys {
 		list.Keys[i] = row{
@@ -68,6 +69,7 @@ func (h *handler) list(w http.ResponseWriter, r *http.Request) {
 			list.Keys[i].Readable = h.mask.show(plain)
 		}
 	}
+
 	if wantsJSON(r) {
 		writeJSON(w, http.StatusOK, list)
 		return
@@ -81,16 +83,20 @@ func (h *handler) parseQuery(raw string) (q lock.Query, problem string) {
 	if err != nil {
 		return q, "The query string is not correctly URL-encoded."
 	}
+
 	q.Prefix = params.Get("prefix")
-	if (q.Prefix != "" || params.Get("search") != "") && h.mask.hides() {
+	filtered := q.Prefix != "" || params.Get("search") != ""
+	if filtered && h.mask.hides() {
 		return q, "Filters are disabled, because keys are hidden."
 	}
+
 	if limit := params.Get("limit"); limit != "" {
 		q.Limit, err = strconv.Atoi(limit)
 		if err != nil || q.Limit < 1 || q.Limit > lock.MaxQueryLimit {
 			return q, fmt.Sprintf("The limit must be a number from 1 to %d.", lock.MaxQueryLimit)
 		}
 	}
+
 	var ok bool
 	q.Cursor, ok = h.mask.decode(params.Get("cursor"))
 	if !ok {
@@ -105,14 +111,21 @@ func (h *handler) search(ctx context.Context, q lock.Query, text string) (lock.P
 	if text == "" {
 		return h.scan(ctx, q)
 	}
+
 	q.Limit = cmp.Or(q.Limit, lock.MaxQueryLimit)
-	for start := time.Now(); ; {
+	start := time.Now()
+	for {
 		page, err := h.scan(ctx, q)
 		page.Keys = slices.DeleteFunc(page.Keys, func(held lock.HeldKey) bool {
 			return !strings.Contains(held.Key, text) && !strings.Contains(readable(held.Key), text)
 		})
-		if err != nil || len(page.Keys) > 0 || page.Next == "" || time.Since(start) > requestTimeout/4 {
+		if err != nil || len(page.Keys) > 0 {
 			return page, err
+		}
+
+		isLastPage := page.Next == ""
+		if isLastPage || time.Since(start) > requestTimeout/4 {
+			return page, nil
 		}
 		q.Cursor = page.Next
 	}
