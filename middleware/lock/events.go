@@ -203,6 +203,7 @@ func LogTo(log *slog.Logger) Observer {
 		if !l.Enabled(ctx, level) {
 			return // Avoid formatting, because every request reports Debug events.
 		}
+
 		write := func(msg string, args ...any) { l.Log(ctx, level, msg, shorten(args)...) }
 		switch e := e.(type) {
 		case Acquired:
@@ -279,7 +280,8 @@ func shorten(args []any) []any {
 		text, _ := arg.(string)
 		limit := maxLoggedText
 		if err, ok := arg.(error); ok {
-			text, limit = err.Error(), maxLoggedError
+			text = err.Error()
+			limit = maxLoggedError
 		}
 		if len(text) > limit {
 			args[i] = fmt.Sprintf("%s... (%d bytes)", strings.ToValidUTF8(text[:limit], ""), len(text))

@@ -39,6 +39,7 @@ func AcquireAll(ctx context.Context, l Locker, keys []string, o Options) ([]Leas
 	if len(keys) == 0 {
 		return nil, errors.New("lock: acquire all: no keys")
 	}
+
 	keys = slices.Compact(slices.Sorted(slices.Values(keys)))
 	deadline := time.Now().Add(o.Wait)
 	leases := make([]Lease, 0, len(keys))
@@ -50,6 +51,7 @@ func AcquireAll(ctx context.Context, l Locker, keys []string, o Options) ([]Leas
 			}
 			return nil, fmt.Errorf("lock: acquire all: key %d of %d: %w", len(leases)+1, len(keys), err)
 		}
+
 		leases = append(leases, lease)
 		ctx = lease.Context()
 		o = o.WaitUntil(deadline)
@@ -76,9 +78,10 @@ func (openLocker) Acquire(ctx context.Context, key string, o Options) (Lease, er
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
-	l := &openLease{key: key}
+
 	inner, cancel := context.WithCancelCause(ctx)
-	l.ctx, l.cancel = NewContext(inner, l), cancel
+	l := &openLease{key: key, cancel: cancel}
+	l.ctx = NewContext(inner, l)
 	return l, nil
 }
 
