@@ -150,6 +150,7 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 	for _, c := range m.collectors() {
 		c.Collect(ch)
 	}
+
 	waiting := make(map[string]int64) // several guards can have a route with the same name
 	pools := make(map[*telemetry.Pool]bool)
 	for key := range m.routes.Range {
@@ -159,6 +160,7 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 			pools[route.Pool] = true
 		}
 	}
+
 	m.slots.collect(ch, pools)
 	for name, n := range waiting {
 		ch <- prometheus.MustNewConstMetric(m.waiting, prometheus.GaugeValue, float64(n), name)
@@ -204,6 +206,7 @@ func (m *Metrics) seriesOf(route *telemetry.Route) *routeSeries {
 	if s, ok := m.routes.Load(route); ok {
 		return s.(*routeSeries)
 	}
+
 	labels := prometheus.Labels{"route": route.Name}
 	s := &routeSeries{
 		requests:        m.requests.MustCurryWith(labels),
@@ -218,6 +221,7 @@ func (m *Metrics) seriesOf(route *telemetry.Route) *routeSeries {
 		held:            m.held.With(labels),
 		fallback:        m.fallback.With(labels),
 	}
+
 	for _, outcome := range commonOutcomes {
 		s.requests.WithLabelValues(outcome)
 	}
@@ -225,6 +229,7 @@ func (m *Metrics) seriesOf(route *telemetry.Route) *routeSeries {
 		s.slotWait = m.slots.wait.WithLabelValues(route.Pool.Name)
 		s.requests.WithLabelValues("no_capacity")
 	}
+
 	m.routes.Store(route, s) // a concurrent call stores the same series
 	return s
 }
@@ -236,6 +241,7 @@ func (s *routeSeries) record(d *telemetry.Details, e lock.Event) {
 	if outcome := d.Outcome(e); outcome != "" {
 		s.requests.WithLabelValues(outcome).Inc()
 	}
+
 	switch e := e.(type) {
 	case lock.Acquired:
 		s.held.Inc()
@@ -292,8 +298,12 @@ func (s slotMetrics) collect(ch chan<- prometheus.Metric, pools map[*telemetry.P
 	byName := make(map[string]use) // several Lockers can have a pool with the same name
 	for p := range pools {
 		u := byName[p.Name]
-		byName[p.Name] = use{max(u.size, p.Size.Load()), u.held + p.Held.Load(), u.waiting + p.Waiting.Load()}
+		u.size = max(u.size, p.Size.Load())
+		u.held += p.Held.Load()
+		u.waiting += p.Waiting.Load()
+		byName[p.Name] = u
 	}
+
 	for name, u := range byName {
 		ch <- prometheus.MustNewConstMetric(s.size, prometheus.GaugeValue, float64(u.size), name)
 		ch <- prometheus.MustNewConstMetric(s.held, prometheus.GaugeValue, float64(u.held), name)

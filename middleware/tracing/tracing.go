@@ -40,10 +40,12 @@ func Observer(next lock.Observer) lock.Observer {
 
 // record creates each span when its period has ended, so no state outlives the call.
 func record(ctx context.Context, e lock.Event) {
-	parent, d := trace.SpanFromContext(ctx), telemetry.FromContext(ctx)
+	parent := trace.SpanFromContext(ctx)
+	d := telemetry.FromContext(ctx)
 	if d == nil || !parent.SpanContext().IsSampled() {
 		return
 	}
+
 	if !d.WaitStart.IsZero() {
 		recordWait(ctx, d, e)
 	}
@@ -53,6 +55,7 @@ func record(ctx context.Context, e lock.Event) {
 	case lock.Released:
 		recordHold(ctx, d, e)
 	}
+
 	if outcome := d.Outcome(e); outcome != "" {
 		parent.SetAttributes(attribute.String("reqlock.outcome", outcome))
 	}
