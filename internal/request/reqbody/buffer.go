@@ -110,7 +110,10 @@ func (b *Buffer) endReading() {
 }
 
 func (b *Buffer) freeLocked() {
-	b.data, b.decompressed, b.validJSON, b.spent = nil, nil, false, true
+	b.data = nil
+	b.decompressed = nil
+	b.validJSON = false
+	b.spent = true
 	_ = b.countLocked(0, 0, 0) // a smaller size always fits
 }
 
@@ -183,10 +186,13 @@ func Peek(r *http.Request, limit int64) ([]byte, error) {
 		// Read nothing, because the client may be waiting for "100 Continue".
 		return nil, &http.MaxBytesError{Limit: limit}
 	}
+
 	b := install(r)
-	switch err := b.fill(limit, limit, r.ContentLength); {
-	case err != nil:
+	if err := b.fill(limit, limit, r.ContentLength); err != nil {
 		return nil, err
+	}
+
+	switch {
 	case int64(len(b.data)) > limit:
 		return nil, &http.MaxBytesError{Limit: limit}
 	case b.err == io.EOF && !b.spent && b.source.isWhole(r, b.data):
@@ -204,7 +210,9 @@ func PeekStart(r *http.Request, n int64) ([]byte, error) {
 	if absent(r.Body) {
 		return nil, nil
 	}
-	b, capacity := install(r), max(n, firstCapacity)
+
+	b := install(r)
+	capacity := max(n, firstCapacity)
 	err := b.fill(n-1, capacity, min(r.ContentLength, capacity))
 	return b.data[:len(b.data):len(b.data)], err
 }
@@ -217,7 +225,8 @@ func install(r *http.Request) *Buffer {
 		r.Body = b
 	}
 	if !b.peeked {
-		b.peeked, b.source = true, inspect(b.body)
+		b.source = inspect(b.body)
+		b.peeked = true
 	}
 	return b
 }

@@ -78,7 +78,9 @@ func Decompress(r *http.Request, raw []byte) (content []byte, err error) {
 	if !bytes.HasPrefix(raw, []byte("\x1f\x8b")) || !isGzip(contentEncoding(r.Header)) {
 		return raw, nil
 	}
-	b, limit := bufferOf(r), Limit(r)
+
+	b := bufferOf(r)
+	limit := Limit(r)
 	if b.decompressed == nil || int64(len(b.decompressed)) > limit {
 		b.decompressed, err = b.gunzip(raw, limit)
 	}
@@ -95,10 +97,13 @@ func (b *Buffer) gunzip(raw []byte, limit int64) (content []byte, err error) {
 			}
 			content = grow(content, size)
 		}
-		if content, err = readMore(content, zr); int64(len(content)) > limit {
+
+		content, err = readMore(content, zr)
+		if int64(len(content)) > limit {
 			return nil, &http.MaxBytesError{Limit: limit}
 		}
 	}
+
 	if err != io.EOF {
 		return nil, FormatError("the body is not valid gzip")
 	}

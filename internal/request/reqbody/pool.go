@@ -48,12 +48,14 @@ func (p *Pool) MaxBody() int64 { return p.maxBody }
 // resize changes the bytes that are counted for one body. It refuses to grow a body whose
 // expected final size does not fit now, but it reserves nothing for bytes that may never arrive.
 func (p *Pool) resize(from, to, expected int64) error {
-	more, moreLarge := to-from, largePart(to)-largePart(from)
+	more := to - from
+	moreLarge := largePart(to) - largePart(from)
 	if more <= 0 {
 		p.all.Add(more)
 		p.large.Add(moreLarge)
 		return nil
 	}
+
 	expected = max(expected, to)
 	if !p.all.TryAdd(more, expected-to+p.spare(expected)) {
 		return ErrFull
@@ -96,11 +98,14 @@ func (a *Account) Lend(body io.ReadCloser, p *Pool) io.ReadCloser {
 	if !ok {
 		b = &Buffer{body: body}
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.maxBody = p.maxBody
 	if b.pool == nil { // otherwise this guard or an outer guard already counts b
-		b.pool, b.previous, a.last = p, a.last, b
+		b.pool = p
+		b.previous = a.last
+		a.last = b
 	}
 	return b
 }
@@ -108,7 +113,8 @@ func (a *Account) Lend(body io.ReadCloser, p *Pool) io.ReadCloser {
 // TakeBack returns the original body if nothing was read ahead, and otherwise body.
 func (a *Account) TakeBack(body io.ReadCloser) io.ReadCloser {
 	if b, ok := body.(*Buffer); ok && b == a.last && !b.peeked {
-		a.last, b.pool = b.previous, nil
+		a.last = b.previous
+		b.pool = nil
 		return b.body
 	}
 	return body
@@ -130,7 +136,8 @@ func (a *Account) Close() {
 		b := a.last
 		b.mu.Lock()
 		_ = b.countLocked(0, 0, 0)
-		a.last, b.pool = b.previous, nil
+		a.last = b.previous
+		b.pool = nil
 		b.mu.Unlock()
 	}
 }

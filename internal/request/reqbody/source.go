@@ -1,16 +1,10 @@
 package reqbody
 
 import (
-	"bytes"
-	"context"
 	"encoding/json"
 	"io"
-	"maps"
-	"mime"
-	"mime/multipart"
 	"net/http"
 	"reflect"
-	"slices"
 	"strings"
 )
 
@@ -30,10 +24,10 @@ type source struct {
 type sourceKind int
 
 const (
-	unknown sourceKind = iota
-	network
-	memory
-	decompressor
+	unknown      sourceKind = iota
+	network                 // the server's own reader
+	memory                  // a copy that outer middleware has made
+	decompressor            // a reader whose output does not match the Content-Length
 )
 
 // isWhole reports whether data, which was read to EOF, is the whole body of r.
@@ -58,50 +52,90 @@ func (s source) explainsLength(r *http.Request, data []byte) bool {
 	if int64(len(data)) >= r.ContentLength || s.kind == decompressor {
 		return true
 	}
-	return s.kind == memory && (r.Header["Content-Encoding"] != nil || r.Header["Content-Length"] == nil || json.Valid(data))
+	if s.kind != memory {
+		return false
+	}
+
+	headerSuggestsDecoding := r.Header["Content-Encoding"] != nil || r.Header["Content-Length"] == nil
+	return headerSuggestsDecoding || json.Valid(data)
 }
 
-// inspect describes body. The caller must not have read from body yet.
+const (
+	maxWrappers          = 16
+	maxDecompressorDepth = 4
+)
+
+// inspect looks through the wrappers of body, and describes the first reader that shows whether
+// a part of the body was already read. The caller must not have read from body yet.
 func inspect(body io.Reader) source {
 	v := indirect(reflect.ValueOf(body))
 	for depth := 0; depth < maxWrappers && v.Kind() == reflect.Struct; depth++ {
-		switch v.Type().String() {
-		case "http.body":
-			if !field(v, "sawEOF").IsValid() {
-				return source{}
+		if b := asBuffer(v); b != nil { // of an outer guard, or wrapped by a callback
+			if b.peeked {
+				return b.describe()
 			}
-			return source{kind: network, started: anySet(v, "sawEOF") || anySet(field(v, "src"), "n", "buf", "checkEnd")}
-		case "http.http2requestBody", "http2.requestBody":
-			return source{received: field(field(v, "stream"), "bodyBytes")}
-		case "http3.requestBody": // quic-go; without a length, the counter falls from 0
-			remaining := field(v, "remainingContentLength")
-			if !remaining.CanInt() {
-				return source{}
-			}
-			return source{kind: network, started: remaining.Int() < 0}
-		case "bytes.Reader", "strings.Reader", "bytes.Buffer":
-			return source{kind: memory, started: anySet(v, "i", "off")}
-		case "gzip.Reader":
-			return source{kind: decompressor, started: anySet(v, "size")}
-		case "reqbody.Buffer": // of an outer guard, or wrapped by a callback
-			if !anySet(v, "peeked") {
-				v = field(v, "body")
-				continue
-			}
-			started := anySet(v, "offset", "spent") || anySet(field(v, "source"), "started")
-			return source{kind: sourceKind(field(field(v, "source"), "kind").Int()), started: started}
-		default:
-			inner := unwrap(v)
-			if !inner.IsValid() && decompresses(v, 4) {
-				return source{kind: decompressor}
-			}
-			v = inner
+			v = indirect(reflect.ValueOf(b.body)) // Until Peek, a Buffer only passes reads on.
+			continue
 		}
+
+		if s, known := describeForeign(v); known {
+			return s
+		}
+
+		inner := unwrap(v)
+		if !inner.IsValid() && decompresses(v, maxDecompressorDepth) {
+			return source{kind: decompressor}
+		}
+		v = inner
 	}
 	return source{}
 }
 
-const maxWrappers = 16
+// asBuffer returns the address of v if v is a Buffer, and otherwise nil. It cannot use v.Interface,
+// which panics if v comes from a wrapper's unexported field, as in http.MaxBytesReader.
+func asBuffer(v reflect.Value) *Buffer {
+	if v.Type() != reflect.TypeFor[Buffer]() || !v.CanAddr() {
+		return nil
+	}
+	return (*Buffer)(v.Addr().UnsafePointer())
+}
+
+// describe describes a Buffer that has read ahead. That has used the original reader, but has lost
+// no bytes, so only reads before Peek and reads from the Buffer itself count.
+func (b *Buffer) describe() source {
+	readSincePeek := b.offset != 0 || b.spent
+	return source{kind: b.source.kind, started: readSincePeek || b.source.started}
+}
+
+// describeForeign describes a reader of the standard library or of quic-go by its private fields.
+// known is false for any other type.
+func describeForeign(v reflect.Value) (s source, known bool) {
+	switch v.Type().String() {
+	case "http.body":
+		if !field(v, "sawEOF").IsValid() {
+			return source{}, true
+		}
+		started := anySet(v, "sawEOF") || anySet(field(v, "src"), "n", "buf", "checkEnd")
+		return source{kind: network, started: started}, true
+
+	case "http.http2requestBody", "http2.requestBody":
+		return source{received: field(field(v, "stream"), "bodyBytes")}, true
+
+	case "http3.requestBody": // quic-go; without a length, the counter falls from 0
+		remaining := field(v, "remainingContentLength")
+		if !remaining.CanInt() {
+			return source{}, true
+		}
+		return source{kind: network, started: remaining.Int() < 0}, true
+
+	case "bytes.Reader", "strings.Reader", "bytes.Buffer":
+		return source{kind: memory, started: anySet(v, "i", "off")}, true
+
+	case "gzip.Reader":
+		return source{kind: decompressor, started: anySet(v, "size")}, true
+	}
+	return source{}, false
+}
 
 // unwrap returns the reader inside a wrapper such as io.NopCloser or
 // http.MaxBytesReader. It returns the zero Value if v has a buffer or a second
@@ -110,7 +144,9 @@ func unwrap(v reflect.Value) (inner reflect.Value) {
 	for i := range v.NumField() {
 		f := v.Field(i)
 		reads := isReader(f)
-		if f.Kind() == reflect.Slice || f.Kind() == reflect.Array || (reads && inner.IsValid()) {
+		mayBuffer := f.Kind() == reflect.Slice || f.Kind() == reflect.Array
+		isSecondReader := reads && inner.IsValid()
+		if mayBuffer || isSecondReader {
 			return reflect.Value{}
 		}
 		if reads {
@@ -165,102 +201,4 @@ func indirect(v reflect.Value) reflect.Value {
 		v = v.Elem()
 	}
 	return v
-}
-
-type cachedKey struct{}
-
-// WithCached returns a context that carries a framework's copy of the request body.
-func WithCached(ctx context.Context, body []byte) context.Context {
-	return context.WithValue(ctx, cachedKey{}, body)
-}
-
-func cached(r *http.Request) []byte {
-	body, _ := r.Context().Value(cachedKey{}).([]byte)
-	return body
-}
-
-// recoverContent returns the content of a body that outer middleware has consumed.
-func (b *Buffer) recoverContent(r *http.Request, limit int64) (content []byte, err error) {
-	rest := b.data // the part that was still unread
-	mediaType, params, _ := mime.ParseMediaType(r.Header.Get("Content-Type"))
-	switch body := cached(r); {
-	case len(bytes.TrimSpace(rest)) > 0: // no copy includes this part
-		return rest, ErrConsumed
-	case len(body) > 0 && b.source.explainsLength(r, body):
-		content = body
-	case mediaType == "application/x-www-form-urlencoded" && len(r.PostForm) > 0:
-		content = []byte(r.PostForm.Encode())
-	case mediaType == "multipart/form-data" && hasParts(r.MultipartForm):
-		if err := b.countCopy(min(contentSize(r.MultipartForm), limit)); err != nil {
-			return nil, err
-		}
-		if content, err = encodeMultipart(r.MultipartForm, params["boundary"], limit); err != nil {
-			return rest, ErrConsumed
-		}
-	default:
-		return rest, ErrConsumed
-	}
-	if int64(len(content)) > limit {
-		return nil, &http.MaxBytesError{Limit: limit}
-	}
-	return content, nil
-}
-
-// hasParts is false for the empty form that Request.MultipartReader leaves behind.
-func hasParts(form *multipart.Form) bool {
-	return form != nil && len(form.Value)+len(form.File) > 0
-}
-
-func contentSize(form *multipart.Form) (size int64) {
-	for _, values := range form.Value {
-		for _, value := range values {
-			size += int64(len(value))
-		}
-	}
-	for _, files := range form.File {
-		for _, file := range files {
-			size += file.Size
-		}
-	}
-	return size
-}
-
-// encodeMultipart encodes form in a fixed order. It truncates files once the
-// result is longer than limit.
-func encodeMultipart(form *multipart.Form, boundary string, limit int64) ([]byte, error) {
-	var out bytes.Buffer
-	out.Grow(int(min(contentSize(form), limit)) + firstCapacity) // with room for the headers
-	w := multipart.NewWriter(&out)
-	if err := w.SetBoundary(boundary); err != nil {
-		return nil, err
-	}
-	for _, name := range slices.Sorted(maps.Keys(form.Value)) {
-		for _, value := range form.Value[name] {
-			if err := w.WriteField(name, value); err != nil {
-				return nil, err
-			}
-		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(form.File)) {
-		for _, file := range form.File[name] {
-			if err := writeFile(w, file, limit-int64(out.Len())); err != nil {
-				return nil, err
-			}
-		}
-	}
-	err := w.Close()
-	return out.Bytes(), err
-}
-
-func writeFile(w *multipart.Writer, file *multipart.FileHeader, limit int64) error {
-	content, err := file.Open()
-	if err != nil {
-		return err
-	}
-	defer content.Close()
-	part, err := w.CreatePart(file.Header)
-	if err == nil {
-		_, err = io.Copy(part, io.LimitReader(content, limit))
-	}
-	return err
 }
