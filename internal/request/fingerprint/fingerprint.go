@@ -33,7 +33,9 @@ func (rules Rules) Sum(r *http.Request, body []byte) (sum string, changed bool) 
 	if err != nil {
 		host = r.Host
 	}
-	contentType, content := r.Header["Content-Type"], ""
+
+	contentType := r.Header["Content-Type"]
+	var content string
 	if !rules.Legacy {
 		contentType, content, changed = withoutBoundary(contentType, body)
 	}
@@ -41,11 +43,13 @@ func (rules Rules) Sum(r *http.Request, body []byte) (sum string, changed bool) 
 		content = hash(body)
 	}
 	d := make(Digest, 0, 1<<10).With(host, r.RequestURI, r.URL.EscapedPath(), r.URL.RawQuery, content)
+
 	if rules.ByCaller && !rules.Legacy {
 		changed = true
 	} else if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
 		d = d.With("certificate", hash(r.TLS.PeerCertificates[0].Raw))
 	}
+
 	for _, name := range rules.candidates(make([]string, 0, 32), r.Header) {
 		lines, compared := rules.compared(name, r.Header[name])
 		changed = changed || !compared || !slices.Equal(lines, r.Header[name])
@@ -83,6 +87,7 @@ func (rules Rules) candidates(names []string, h http.Header) []string {
 func (rules Rules) compared(name string, lines []string) ([]string, bool) {
 	switch {
 	case rules.Legacy:
+		return lines, true
 	case slices.Contains(rules.Ignored, name), ignoredHeaders.has(name):
 		return nil, false
 	case rules.ByCaller:
@@ -144,7 +149,9 @@ func withoutMembers(lines []string, separator string, ignored *nameSet) (kept []
 				members = append(members, member)
 			}
 		}
-		if len(members) > strings.Count(line, separator) {
+
+		keepsAll := len(members) > strings.Count(line, separator)
+		if keepsAll {
 			kept = append(kept, line)
 		} else if len(members) > 0 {
 			kept = append(kept, strings.TrimSpace(strings.Join(members, separator)))
@@ -162,6 +169,7 @@ func withoutPorts(name string, lines []string) []string {
 	if len(lines) == 1 && !strings.Contains(lines[0], ":") {
 		return lines
 	}
+
 	stripped := make([]string, len(lines))
 	for i, line := range lines {
 		if colon := strings.LastIndexByte(line, ':'); colon >= 0 && name == "Cloudfront-Viewer-Address" {
@@ -187,12 +195,17 @@ func withoutBoundary(contentType []string, body []byte) (stripped []string, sum 
 		return contentType, "", false
 	}
 	mediaType, params, err := mime.ParseMediaType(contentType[0])
+	if err != nil || !strings.HasPrefix(mediaType, "multipart/") || params["boundary"] == "" {
+		return contentType, "", false
+	}
+
 	delimiter := "--" + params["boundary"]
 	parts, opened := bytes.CutPrefix(body, []byte(delimiter+"\r\n"))
 	parts, closed := bytes.CutSuffix(bytes.TrimRight(parts, "\r\n"), []byte("\r\n"+delimiter+"--"))
-	if err != nil || !strings.HasPrefix(mediaType, "multipart/") || params["boundary"] == "" || !opened || !closed {
+	if !opened || !closed {
 		return contentType, "", false
 	}
+
 	stray := []byte("\n" + delimiter)
 	for part := range bytes.SplitSeq(parts, []byte("\r\n"+delimiter+"\r\n")) {
 		if bytes.Contains(part, stray) || bytes.HasPrefix(part, stray[1:]) {
@@ -200,6 +213,7 @@ func withoutBoundary(contentType []string, body []byte) (stripped []string, sum 
 		}
 		sum = hash([]byte(sum + hash(part)))
 	}
+
 	delete(params, "boundary")
 	return []string{mime.FormatMediaType(mediaType, params)}, "multipart " + sum, true
 }
