@@ -33,12 +33,14 @@ func Parse(lines []string) (key string, err error) {
 	case len(lines) > 1:
 		return "", errors.New("there is more than one Idempotency-Key")
 	}
+
 	line := strings.Trim(lines[0], " ") // net/http trims the spaces only for HTTP/1.
 	if text, quoted := strings.CutPrefix(line, `"`); quoted {
 		key, err = unquote(text)
 	} else {
 		key, err = bare(line)
 	}
+
 	switch {
 	case err != nil:
 		return "", err
