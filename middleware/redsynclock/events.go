@@ -32,8 +32,8 @@ func (w *warnings) checkClient(client redis.UniversalClient) {
 
 // checkEviction accepts "" for an unknown policy.
 func (w *warnings) checkEviction(ctx context.Context, policy string) {
-	if policy != "" && policy != "noeviction" {
-		w.warn(ctx, &w.eviction, fmt.Errorf("redsynclock: maxmemory-policy is %s: a full server can evict locks, records and quota counters, and a request can then run twice; set it to noeviction", policy))
+	if err := redisconn.CheckEviction(policy); err != nil {
+		w.warn(ctx, &w.eviction, fmt.Errorf("redsynclock: %w", err))
 	}
 }
 
@@ -48,64 +48,90 @@ type outage struct {
 	observer lock.Observer
 
 	mu      sync.Mutex
-	failing int
-	since   time.Time
+	failing int       // the number of sources that have failed and not yet recovered
+	since   time.Time // the first failure
 }
 
 func (o *outage) observe(ctx context.Context, e lock.Event) {
-	o.mu.Lock()
-	switch e.(type) {
-	case lock.BackendFailed:
-		o.failing++
-		if o.failing == 1 {
-			o.since = time.Now()
-		} else {
-			e = nil
-		}
-	case lock.BackendRecovered:
-		o.failing--
-		if o.failing == 0 {
-			e = lock.BackendRecovered{Backend: o.server, After: time.Since(o.since)}
-		} else {
-			e = nil
-		}
-	}
-	o.mu.Unlock()
-	if e != nil {
-		base.Notify(ctx, o.observer, e)
+	if merged := o.merge(e); merged != nil {
+		base.Notify(ctx, o.observer, merged)
 	}
 }
 
-// observeStores passes on the events of the stores as events of this Locker. The stores come from
-// package redislock, whose events identify a server or a problem only in their text.
+// merge records e and returns the event to report. That is nil if an outage only continues.
+func (o *outage) merge(e lock.Event) lock.Event {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+
+	switch e.(type) {
+	case lock.BackendFailed:
+		o.failing++
+		if o.failing != 1 {
+			return nil
+		}
+		o.since = time.Now()
+		return e
+
+	case lock.BackendRecovered:
+		o.failing--
+		if o.failing != 0 {
+			return nil
+		}
+		return lock.BackendRecovered{Backend: o.server, After: time.Since(o.since)}
+
+	default:
+		return e
+	}
+}
+
+// observeStores passes on the events of the stores, which come from package redislock, as events of this
+// Locker. The locks and the stores use the same servers, so a problem that both find is reported once.
 func (b *backend) observeStores(ctx context.Context, e lock.Event) {
 	switch e := e.(type) {
 	case lock.BackendFailed:
-		b.observerOf(e.Err.Error())(ctx, lock.BackendFailed{Err: storeError{e.Err}})
+		observe := b.outageObserver(failedServer(e))
+		observe(ctx, lock.BackendFailed{Err: storeError{e.Err}})
 	case lock.BackendRecovered:
-		b.observerOf(e.Backend)(ctx, e)
+		observe := b.outageObserver(e.Backend)
+		observe(ctx, e)
 	case lock.Degraded:
-		once := new(sync.Once)
-		switch text := e.Err.Error(); {
-		case strings.Contains(text, "maxmemory-policy is"):
-			once = &b.warnings.eviction
-		case strings.Contains(text, "the hooks of go-redis"):
-			once = &b.warnings.hooks
-		}
-		b.warnings.warn(ctx, once, storeError{e.Err})
+		b.warnings.warnOfStores(ctx, storeError{e.Err})
 	default:
 		base.Notify(ctx, b.warnings.observer, e)
 	}
 }
 
-// observerOf returns the observer for the server that text names.
-func (b *backend) observerOf(text string) lock.Observer {
+// warnOfStores reports a warning of the stores, unless the locks have already reported the same problem.
+func (w *warnings) warnOfStores(ctx context.Context, err error) {
+	switch {
+	case base.Is[redisconn.EvictionError](err):
+		w.warn(ctx, &w.eviction, err)
+	case base.Is[redisconn.UnreadableHooksError](err):
+		w.warn(ctx, &w.hooks, err)
+	default: // only the stores can have this problem
+		base.Notify(ctx, w.observer, lock.Degraded{Err: err})
+	}
+}
+
+// failedServer returns the stores' name for the server that has failed, or "" if e names none.
+func failedServer(e lock.BackendFailed) string {
+	if failure, ok := base.As[*redisconn.ServerError](e.Err); ok {
+		return failure.Server
+	}
+	return ""
+}
+
+// outageObserver returns the observer that merges the outages of a server. name is the stores' name for it.
+func (b *backend) outageObserver(name string) lock.Observer {
 	for _, srv := range b.servers {
-		if !srv.inQuorum || strings.Contains(text, "redis at "+address(srv.client)+",") {
+		onlyServer := !srv.inQuorum
+		if onlyServer || name == redisconn.QuorumMemberName(address(srv.client), len(b.servers)) {
 			return srv.outage.observe
 		}
 	}
-	return b.warnings.observer // a member of a quorum that has no fixed address
+
+	// A quorum member behind Sentinel has no fixed address, so its events cannot be merged.
+	return b.warnings.observer
 }
 
 // A storeError names this package instead of redislock, which the application does not use.

@@ -9,7 +9,6 @@ package redisconn
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net"
 	"reflect"
 	"slices"
@@ -214,8 +213,7 @@ func CheckHooks(client redis.UniversalClient) error {
 	if readable {
 		return nil
 	}
-	return fmt.Errorf("the hooks of go-redis %s cannot be read, so the Locker's own connections skip your DialHooks, "+
-		"and redsynclock does not batch commands; upgrade reqlock, or use an earlier go-redis", redis.Version())
+	return UnreadableHooksError{}
 }
 
 // field returns the zero Value unless v is a struct that has the field.

@@ -105,7 +105,7 @@ func (h *Health) transition(c *Call) lock.Event {
 	case c.Err != nil && !h.down.Swap(true):
 		h.firstFailure, h.lastFailure = now, now
 		h.onOutage()
-		return lock.BackendFailed{Err: fmt.Errorf("redislock: %s: %w", h.Name, c.Err)}
+		return lock.BackendFailed{Err: fmt.Errorf("redislock: %w", &redisconn.ServerError{Server: h.Name, Err: c.Err})}
 	case c.Err != nil || slices.Contains(h.refused[:], true):
 		h.lastFailure = now
 	case now.Sub(h.lastFailure) >= recoveryTime && h.down.Swap(false):
@@ -274,11 +274,11 @@ func (srv *Server) inspect(ctx context.Context, client redis.Cmdable) (restarted
 	} else if err != nil {
 		return false, err
 	}
-	if policy := infoField(info, "maxmemory_policy"); policy != "" && policy != "noeviction" {
-		srv.env.evictionWarning.Do(func() {
-			srv.warn(fmt.Errorf("maxmemory-policy is %s: a full server can evict locks, records and quota counters, and a request can then run twice; set it to noeviction", policy))
-		})
+
+	if warning := redisconn.CheckEviction(infoField(info, "maxmemory_policy")); warning != nil {
+		srv.env.evictionWarning.Do(func() { srv.warn(warning) })
 	}
+
 	var started time.Time
 	if seconds, err := strconv.Atoi(infoField(info, "uptime_in_seconds")); err == nil {
 		started = time.Now().Add(-time.Duration(seconds) * time.Second)

@@ -4,7 +4,6 @@ package route
 
 import (
 	"context"
-	"fmt"
 	"sync"
 	"time"
 
@@ -194,7 +193,7 @@ type Quorum struct {
 func NewQuorum(env *node.Env, clients []*redis.Client) *Quorum {
 	q := &Quorum{Env: env, Majority: len(clients)/2 + 1, Outage: async.NewFlag()}
 	for _, client := range clients {
-		name := fmt.Sprintf("redis at %s, one of %d masters", client.Options().Addr, len(clients))
+		name := redisconn.QuorumMemberName(client.Options().Addr, len(clients))
 		srv := node.NewServer(env, name, redisconn.FromClient(client, env.Timeouts.Step), nil)
 		srv.Breaker.OnOutageChange = q.updateOutage
 		q.Members = append(q.Members, srv)
