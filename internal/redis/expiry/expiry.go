@@ -111,37 +111,65 @@ func (w *Watcher) watchShards(ctx context.Context, client sharded) {
 // watchServer keeps a subscription until ctx is cancelled or srv is closed.
 func (w *Watcher) watchServer(ctx context.Context, srv server) {
 	for {
-		err, pause := w.listen(ctx, srv), retryInterval
+		err := w.listen(ctx, srv)
+
+		pause := retryInterval
 		if redis.HasErrorPrefix(err, "NOPERM") || redis.HasErrorPrefix(err, "unknown command") {
 			w.degraded(ctx, err)
 			pause = refusedPause
 		}
-		if errors.Is(err, redis.ErrClosed) || !base.Sleep(ctx, pause) {
+
+		if errors.Is(err, redis.ErrClosed) {
+			return
+		}
+		if !base.Sleep(ctx, pause) {
 			return
 		}
 	}
 }
 
-// listen returns at the first error. The next subscription has a new identity, because
-// claim.lua requires that a subscriber misses no notification.
+// listen reports expired locks until the first error. The next subscription has a new identity,
+// because claim.lua requires that a subscriber misses no notification.
 func (w *Watcher) listen(ctx context.Context, srv server) error {
 	sub := srv.Subscribe(ctx, fmt.Sprintf("__keyevent@%d__:expired", srv.Options().DB))
 	defer sub.Close()
 	defer context.AfterFunc(ctx, func() { _ = sub.Close() })() // cancellation alone does not end a read
-	id, since := rand.Text(), time.Now()
-	for pinged := false; ctx.Err() == nil; {
-		reply, err := sub.ReceiveTimeout(ctx, pingInterval)
-		if pinged = !pinged && errors.Is(err, os.ErrDeadlineExceeded); pinged {
-			err = sub.Ping(ctx)
-		}
-		if msg, ok := reply.(*redis.Message); ok && w.config.IsLock(msg.Payload) {
-			err = w.report(ctx, msg.Payload, id, time.Since(since))
-		}
+
+	subscriber := rand.Text()
+	subscribedAt := time.Now()
+	for ctx.Err() == nil {
+		reply, err := receive(ctx, sub)
 		if err != nil {
+			return err
+		}
+
+		expired, ok := reply.(*redis.Message)
+		if !ok || !w.config.IsLock(expired.Payload) {
+			continue
+		}
+		if err := w.report(ctx, expired.Payload, subscriber, time.Since(subscribedAt)); err != nil {
 			return err
 		}
 	}
 	return ctx.Err()
+}
+
+// receive returns the next reply of any kind. A silent connection can be idle or dead, so receive
+// sends a PING after one pingInterval of silence, and fails after a second one.
+func receive(ctx context.Context, sub *redis.PubSub) (any, error) {
+	reply, err := sub.ReceiveTimeout(ctx, pingInterval)
+	silent := errors.Is(err, os.ErrDeadlineExceeded)
+	if !silent {
+		return reply, err
+	}
+
+	if err := sub.Ping(ctx); err != nil {
+		return nil, err
+	}
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	return sub.ReceiveTimeout(ctx, pingInterval)
 }
 
 // report emits the event unless another subscriber has done so.

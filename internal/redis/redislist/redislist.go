@@ -35,9 +35,11 @@ func Scan(ctx context.Context, scan ScanFunc, prefix, suffix string, found func(
 		for _, name := range names {
 			found(name)
 		}
-		if cursor = next; cursor == 0 {
+
+		if next == 0 {
 			return nil
 		}
+		cursor = next
 	}
 }
 
@@ -67,8 +69,13 @@ func parseHolder(fields []any) listing.Holder {
 		n, _ := fields[i].(int64)
 		return max(n, 0)
 	}
+
 	token, _ := fields[0].(string)
-	counter, now, ttl, waiters := number(1), number(2), number(3), number(4)
+	counter := number(1)
+	now := number(2)
+	ttl := number(3)
+	waiters := number(4)
+
 	h := listing.Holder{Token: token, Fence: uint64(counter), TTL: time.Duration(ttl) * time.Millisecond, Waiters: int(waiters)}
 	if counter > 0 {
 		h.Age = time.Duration(max(now-counter, 1)) * time.Microsecond
