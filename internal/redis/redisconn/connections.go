@@ -33,8 +33,13 @@ func (cs *Connections) ClosedCount() int64 { return cs.closed.Load() }
 // DropAll closes all connections. It does nothing shortly after a previous drop,
 // because concurrent callers would keep closing each other's new connections.
 func (cs *Connections) DropAll() {
-	last, now := cs.lastDrop.Load(), time.Now()
-	if (last == nil || now.Sub(*last) >= minDropInterval) && cs.lastDrop.CompareAndSwap(last, &now) {
+	last := cs.lastDrop.Load()
+	now := time.Now()
+	if last != nil && now.Sub(*last) < minDropInterval {
+		return
+	}
+
+	if won := cs.lastDrop.CompareAndSwap(last, &now); won {
 		cs.dropExcept(nil)
 	}
 }
@@ -55,6 +60,7 @@ func (cs *Connections) dropExcept(keep net.Addr) {
 
 func (cs *Connections) add(conn net.Conn, p *pool) net.Conn {
 	cs.followMaster(conn)
+
 	tracked := &trackedConn{Conn: lag.NewConn(conn), owner: cs, pool: p, socket: hiddenSocket{}}
 	tracked.received.Store(now())
 	if socket, ok := conn.(syscall.Conn); ok {
@@ -62,6 +68,7 @@ func (cs *Connections) add(conn net.Conn, p *pool) net.Conn {
 			tracked.socket = raw
 		}
 	}
+
 	cs.open.Store(tracked, nil)
 	handle := &connHandle{tracked}
 	runtime.AddCleanup(handle, (*trackedConn).abort, tracked)
@@ -200,11 +207,14 @@ func (c *trackedConn) checkSilence(err error) {
 	if err == nil {
 		return
 	}
-	sent, roundTrip := c.sent.Load(), c.firstRoundTrip.Load()
+
+	sent := c.sent.Load()
+	roundTrip := c.firstRoundTrip.Load()
 	suspect := c.socket == hiddenSocket{} && !errors.Is(err, net.ErrClosed)
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		suspect = now()-sent > 2*roundTrip
 	}
+
 	if suspect && roundTrip > 0 && sent > c.owner.silentSince.Load() {
 		c.owner.silentSince.Store(sent)
 	}

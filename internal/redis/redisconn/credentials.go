@@ -39,7 +39,9 @@ func (c *credentials) bound(o *redis.Options) {
 	if o.StreamingCredentialsProvider != nil {
 		o.StreamingCredentialsProvider = boundedProvider{o.StreamingCredentialsProvider, c.lifetime, c.timeout}
 	}
-	withContext, plain := o.CredentialsProviderContext, o.CredentialsProvider
+
+	withContext := o.CredentialsProviderContext
+	plain := o.CredentialsProvider
 	if withContext == nil && plain == nil {
 		return
 	}
@@ -64,6 +66,7 @@ func (c *credentials) get(ctx context.Context, provider func(context.Context) lo
 	}
 	ctx, cancel := lag.WithTimeout(ctx, wait)
 	defer cancel()
+
 	l, err := await(ctx, "credentials provider", func() (login, error) { return c.call(ctx, provider), nil }, func(login) {})
 	switch {
 	case err == nil:
@@ -80,6 +83,7 @@ func (c *credentials) call(ctx context.Context, provider func(context.Context) l
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), providerTimeouts*c.timeout)
 	defer cancel()
 	defer context.AfterFunc(c.lifetime, cancel)()
+
 	start := time.Now()
 	l := provider(ctx)
 	if l.err == nil && time.Since(start) > c.timeout/2 {
@@ -103,6 +107,7 @@ func (p boundedProvider) Subscribe(listener auth.CredentialsListener) (auth.Cred
 	}
 	ctx, cancel := lag.WithTimeout(context.Background(), p.timeout)
 	defer cancel()
+
 	handle := &listenerHandle{listener}
 	weakened := &weakListener{weak.Make(handle)}
 	s, err := await(ctx, "credentials provider", func() (s subscription, err error) {
@@ -113,6 +118,7 @@ func (p boundedProvider) Subscribe(listener auth.CredentialsListener) (auth.Cred
 			_ = late.unsubscribe()
 		}
 	})
+
 	if s.unsubscribe == nil {
 		return s.credentials, nil, err
 	}

@@ -34,6 +34,7 @@ func await[T any](ctx context.Context, name string, callback func() (T, error), 
 		}()
 		value, err = callback()
 	}()
+
 	select {
 	case err := <-done:
 		return value, err
@@ -51,6 +52,7 @@ func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections,
 	appDialer := o.Dialer
 	// The limit is far above the pool size, so that abandoned dials do not block new ones.
 	running := make(chan struct{}, 16*o.PoolSize)
+
 	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
 		if lifetime.Err() != nil {
 			return failedConn{redis.ErrClosed}, nil
@@ -58,16 +60,20 @@ func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections,
 		if ctx.Err() != nil {
 			return failedConn{context.Cause(ctx)}, nil
 		}
-		dial, limits := appDialer, withRoomForLag(o)
+
+		limits := withRoomForLag(o)
+		dial := appDialer
 		if dial == nil {
 			dial = redis.NewDialer(limits)
 		}
+
 		// A dialer copies its deadline to the socket, so it gets the latest possible one.
 		dialCtx, abort := context.WithTimeout(context.WithoutCancel(ctx), limits.DialTimeout)
 		defer abort()
 		ctx, cancel := lag.WithTimeout(ctx, o.DialTimeout)
 		defer cancel()
 		defer context.AfterFunc(lifetime, cancel)()
+
 		select {
 		case running <- struct{}{}:
 		case <-ctx.Done():
@@ -77,6 +83,7 @@ func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections,
 			defer func() { <-running }()
 			return dial(dialCtx, network, addr)
 		}, closeConn)
+
 		if deadline, _ := dialCtx.Deadline(); err != nil && time.Now().After(deadline) {
 			err = lag.ErrOverloaded // without lag, ctx would have ended long ago
 		}

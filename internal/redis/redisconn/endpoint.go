@@ -75,22 +75,29 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 	o.DialerRetries = 1
 	o.ContextTimeoutEnabled = true
 	applyTimeout(e.timeout, &o.DialTimeout, &o.ReadTimeout, &o.WriteTimeout)
+
 	o.PoolTimeout = e.timeout
 	o.MinIdleConns = 0
-	o.PoolSize, o.MaxActiveConns = poolSize, poolSize
-	o.PipelinePoolSize = -1           // no separate pool for pipelines
+	o.PoolSize = poolSize
+	o.MaxActiveConns = poolSize
+	o.PipelinePoolSize = -1 // no separate pool for pipelines
+
 	o.Limiter = nil                   // the application's traffic must not block a renewal
 	o.PushNotificationProcessor = nil // belongs to the application's client
-	o.ClientSideCache, o.ClientSideCacheConfig = nil, nil
+	o.ClientSideCache = nil
+	o.ClientSideCacheConfig = nil
+
 	// Each of these features would add a round trip to every new connection.
 	o.DisableIdentity = true
 	o.MaintNotificationsConfig = noMaintenance()
+
 	p := &pool{Retention{Count: 1}}
 	boundDialer(e.lifetime, &o, &e.Connections, p)
 	e.credentials.bound(&o)
 	for _, f := range adjust {
 		f(&o)
 	}
+
 	client := e.newClient(withRoomForLag(&o))
 	e.clients.Store(client, p)
 	return client
@@ -188,15 +195,18 @@ func HooksOf[C redis.Client | redis.ClusterClient](client *C) func() []redis.Hoo
 	if state.Kind() != reflect.Pointer || state.IsNil() || state.Type().Elem().PkgPath() != "sync/atomic" {
 		return nil
 	}
+
 	load, ok := state.Type().MethodByName("Load")
 	if !ok || load.Type.Out(0).Kind() != reflect.Pointer || load.Type.Out(0).Elem().Kind() != reflect.Struct {
 		return nil
 	}
+
 	list, ok := load.Type.Out(0).Elem().FieldByName("slice")
 	embedded := len(list.Index) > 1 // the offset would then refer to another struct
 	if !ok || embedded || list.Type != reflect.TypeFor[[]redis.Hook]() {
 		return nil
 	}
+
 	current := (*atomic.Pointer[struct{}])(state.UnsafePointer())
 	return func() []redis.Hook { return *(*[]redis.Hook)(unsafe.Add(unsafe.Pointer(current.Load()), list.Offset)) }
 }
