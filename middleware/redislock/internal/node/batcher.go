@@ -61,24 +61,29 @@ type batcher struct {
 // has been sent runs to its end, which takes at most Timeouts.Call plus the lag and
 // the time of a restart check.
 func (srv *Server) Send(ctx context.Context, maxWait time.Duration, c *Call) (err error) {
-	c.Server, c.done = srv, nil
+	c.Server = srv
+	c.done = nil
+
 	b := srv.batchers[c.Op]
 	breakerOpen := b.breakerOpen()
 	if base.IsClosed(breakerOpen) {
 		return srv.Breaker.Err()
 	}
+
 	if !srv.running.Enter() {
 		return wire.ErrClosed
 	}
 	defer srv.running.Leave()
 	b.calls.Add(1)
 	defer b.calls.Add(-1)
+
 	queued := b.enqueue(c)
 	if !queued {
 		defer b.releaseSlot()
 		b.send([]*Call{c})
 		return nil
 	}
+
 	defer b.waiters.Put(c.done)
 	timeout := srv.timeouts.Get(maxWait)
 	defer srv.timeouts.Put(timeout)
@@ -94,6 +99,7 @@ func (srv *Server) Send(ctx context.Context, maxWait time.Duration, c *Call) (er
 	case <-srv.env.Lifetime.Done():
 		err = wire.ErrClosed
 	}
+
 	if b.dequeue(c) {
 		return err
 	}
@@ -112,6 +118,7 @@ func (b *batcher) breakerOpen() <-chan struct{} {
 func (b *batcher) enqueue(c *Call) (queued bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	now := time.Now()
 	if b.calls.Load() > maxQuietCalls {
 		b.busyUntil = now.Add(busyTime)
@@ -120,11 +127,13 @@ func (b *batcher) enqueue(c *Call) (queued bool) {
 		b.running++
 		return false
 	}
+
 	done, ok := b.waiters.Get().(chan error)
 	if !ok {
 		done = make(chan error, 1)
 	}
-	c.done, c.queued = done, b.queue.PushBack(c)
+	c.done = done
+	c.queued = b.queue.PushBack(c)
 	b.startSender()
 	return true
 }
@@ -193,15 +202,18 @@ func growStack(i int) byte {
 func (b *batcher) collect() []*Call {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	size := b.size
 	if b.lagging.Load() {
 		size = max(size, b.laggingSize)
 	}
+
 	if b.queue.Len() < b.size {
 		b.mu.Unlock()
 		runtime.Gosched()
 		b.mu.Lock()
 	}
+
 	batch := make([]*Call, 0, min(b.queue.Len(), size))
 	for b.queue.Len() > 0 && len(batch) < size {
 		c := b.queue.Remove(b.queue.Front()).(*Call)
@@ -212,6 +224,7 @@ func (b *batcher) collect() []*Call {
 			batch = append(batch, c)
 		}
 	}
+
 	b.collecting = false
 	b.startSender()
 	return batch
@@ -226,28 +239,34 @@ func (b *batcher) collect() []*Call {
 func (srv *Server) runCombined(ctx context.Context, client redisconn.Sender, calls []*Call) (remaining []*Call) {
 	combined := new(Call)
 	pipeline := []*Call{combined}
-	members, commands := make([]*Call, 0, len(calls)), make([]wire.Command, 0, len(calls))
+	members := make([]*Call, 0, len(calls))
+	commands := make([]wire.Command, 0, len(calls))
 	for _, c := range calls {
 		if c.command.FastPath == nil {
 			pipeline = append(pipeline, c)
 		} else {
-			members, commands = append(members, c), append(commands, c.command)
+			members = append(members, c)
+			commands = append(commands, c.command)
 		}
 	}
 	if len(members) < 2 {
 		return calls
 	}
+
 	combined.command = commands[0].FastPath.Combine(commands)
 	srv.run(ctx, client, pipeline)
 
 	if wire.IsForbidden(combined.Err) || wire.IsCrossSlot(combined.Err) {
 		srv.WarnOnce("single shard", fmt.Errorf("WithSingleShard: %w: batches need a second round trip; allow MGET, or remove the option if the server has hash slots", combined.Err))
 	}
+
 	replies, _ := combined.Reply.([]any)
 	for i, c := range members {
 		switch {
 		case !combined.Outcome.Replied():
-			c.Reply, c.Outcome, c.Err = nil, combined.Outcome, combined.Err
+			c.Reply = nil
+			c.Outcome = combined.Outcome
+			c.Err = combined.Err
 			c.Uncertain = c.Uncertain || combined.Uncertain
 		case len(replies) == len(members) && replies[i] != nil:
 			c.setResult(replies[i], nil)

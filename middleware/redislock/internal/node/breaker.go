@@ -113,7 +113,9 @@ func (b *Breaker) silentSince(start time.Time) bool {
 func (b *Breaker) startProbing() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.probing = b.probing || b.running.Go(b.probeLoop)
+	if !b.probing {
+		b.probing = b.running.Go(b.probeLoop)
+	}
 }
 
 // probeSoon is startProbing, but also ends the pause of a running loop.
@@ -139,32 +141,48 @@ func (b *Breaker) reset() {
 // intervals until Health has recovered, so that an idle process logs the recovery too.
 func (b *Breaker) probeLoop() {
 	var wake <-chan struct{}
-	for pause := time.Duration(0); base.SleepOrWake(b.ctx, pause, wake); {
-		start := time.Now()
-		switch err := b.probe(); {
-		case err == nil || !b.silentSince(start):
-			b.setOutage(false)
-			if b.Open.IsSet() {
-				b.reset()
-			}
-		case b.Open.IsSet():
-			b.setOutage(true)
-		default:
-			b.RecordFailure(start, err)
-		}
-		switch {
-		case b.Open.IsSet():
-			pause, wake = base.Jitter(maxProbePause), nil
-		case b.stopIfHealthy():
+	var pause time.Duration
+	for {
+		if !base.SleepOrWake(b.ctx, pause, wake) {
 			return
-		default:
-			pause, wake = min(max(2*pause, minRecoveryPause), maxRecoveryPause), b.probeNow
 		}
+		b.probeOnce()
+
+		if b.Open.IsSet() {
+			pause = base.Jitter(maxProbePause)
+			wake = nil
+			continue
+		}
+		if stopped := b.stopIfHealthy(); stopped {
+			return
+		}
+		pause = min(max(2*pause, minRecoveryPause), maxRecoveryPause)
+		wake = b.probeNow
+	}
+}
+
+// probeOnce sends one probe, and updates Open and Outage.
+func (b *Breaker) probeOnce() {
+	start := time.Now()
+	err := b.probe()
+
+	reachable := err == nil || !b.silentSince(start)
+	switch {
+	case reachable:
+		b.setOutage(false)
+		if b.Open.IsSet() {
+			b.reset()
+		}
+	case b.Open.IsSet():
+		b.setOutage(true)
+	default:
+		b.RecordFailure(start, err)
 	}
 }
 
 func (b *Breaker) setOutage(outage bool) {
-	if b.Outage.Set(outage) && b.OnOutageChange != nil {
+	changed := b.Outage.Set(outage)
+	if changed && b.OnOutageChange != nil {
 		b.OnOutageChange()
 	}
 }
@@ -212,6 +230,7 @@ func (p *prober) probe() error {
 	if wire.IsUnreachable(err) && time.Since(start) < p.server.retryWindow() {
 		err = p.send() // a single connection may have been closed
 	}
+
 	switch {
 	case errors.Is(err, lag.ErrOverloaded):
 		return nil
@@ -235,6 +254,7 @@ func (p *prober) send() error {
 	if redisconn.IsServerFull(c.Err) { // a full server still serves its open connections
 		p.server.execWithin(p.server.holder, p.server.env.Timeouts.Call, []*Call{c})
 	}
+
 	if c.Outcome.Replied() {
 		p.server.Breaker.RecordReply()
 		p.server.Inbox.CheckConnection() // the failure behind this probe may have hit the subscription too

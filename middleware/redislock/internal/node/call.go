@@ -87,17 +87,24 @@ func (c *Call) RefusedPermanently() bool {
 
 // RejectReply marks the call as refused because its reply is malformed.
 func (c *Call) RejectReply(ctx context.Context) error {
-	c.Outcome, c.Err = wire.Refused, fmt.Errorf("unexpected script reply %v", c.Reply)
+	c.Outcome = wire.Refused
+	c.Err = fmt.Errorf("unexpected script reply %v", c.Reply)
 	c.Server.Report(ctx, c)
 	return wire.Unavailable(c.Err)
 }
 
 func (c *Call) setResult(reply any, err error) {
-	c.Reply, c.Outcome, c.Err = reply, wire.Done, nil
-	if err != nil && !errors.Is(err, redis.Nil) {
-		c.Reply, c.Outcome, c.Err = nil, wire.Classify(err), wire.Explain(err)
-		c.Uncertain = c.Uncertain || c.Outcome == wire.Unknown
+	if err == nil || errors.Is(err, redis.Nil) {
+		c.Reply = reply
+		c.Outcome = wire.Done
+		c.Err = nil
+		return
 	}
+
+	c.Reply = nil
+	c.Outcome = wire.Classify(err)
+	c.Err = wire.Explain(err)
+	c.Uncertain = c.Uncertain || c.Outcome == wire.Unknown
 }
 
 func (c *Call) needsRetry() bool {
@@ -151,10 +158,13 @@ func (srv *Server) blame(ctx context.Context, err error) error {
 // exec makes one attempt at each of the calls, of which there must be at least one.
 func (srv *Server) exec(ctx context.Context, client redisconn.Sender, calls []*Call) {
 	for _, c := range calls {
-		c.Server, c.Sent, c.restarts = srv, time.Now(), srv.restarts.count.Load()
+		c.Server = srv
+		c.Sent = time.Now()
+		c.restarts = srv.restarts.count.Load()
 		c.FirstSent = cmp.Or(c.FirstSent, c.Sent)
 		c.command = c.Build(c)
 	}
+
 	if srv.env.SingleShard && len(calls) > 1 {
 		calls = srv.runCombined(ctx, client, calls)
 	}
@@ -169,7 +179,8 @@ func (srv *Server) exec(ctx context.Context, client redisconn.Sender, calls []*C
 // commands find the script in the cache. The cache can be flushed at any moment, so
 // run loops. Each pass completes at least its first command.
 func (srv *Server) run(ctx context.Context, client redisconn.Sender, calls []*Call) {
-	for _, cached := srv.scripts.Load(calls[0].command.Script); len(calls) > 0; cached = false {
+	_, cached := srv.scripts.Load(calls[0].command.Script)
+	for len(calls) > 0 {
 		first := calls[0]
 		if !cached {
 			first.command.IncludeSource()
@@ -180,6 +191,7 @@ func (srv *Server) run(ctx context.Context, client redisconn.Sender, calls []*Ca
 		if !cached && first.Err == nil {
 			srv.scripts.Store(first.command.Script, nil)
 		}
+
 		var uncached []*Call
 		for _, c := range calls {
 			if wire.IsNoScript(c.Err) {
@@ -189,6 +201,7 @@ func (srv *Server) run(ctx context.Context, client redisconn.Sender, calls []*Ca
 			}
 		}
 		calls = uncached
+		cached = false
 	}
 }
 
@@ -203,12 +216,14 @@ func (srv *Server) transmit(ctx context.Context, client redisconn.Sender, calls 
 			err = fmt.Errorf("a hook of the client panicked: %v", p)
 		}
 	}()
+
 	if len(calls) == 1 {
 		cmd := redis.NewCmd(ctx, calls[0].command.Args...)
 		err := client.Process(ctx, cmd)
 		calls[0].setResult(cmd.Val(), err)
 		return nil
 	}
+
 	cmds := make([]redis.Cmder, len(calls))
 	for i, c := range calls {
 		cmds[i] = redis.NewCmd(ctx, c.command.Args...)
@@ -217,6 +232,7 @@ func (srv *Server) transmit(ctx context.Context, client redisconn.Sender, calls 
 	if err != nil && !slices.ContainsFunc(cmds, func(cmd redis.Cmder) bool { return cmd.Err() != nil }) {
 		return err
 	}
+
 	for i, cmd := range cmds {
 		calls[i].setResult(cmd.(*redis.Cmd).Result())
 	}
@@ -265,30 +281,43 @@ func (b *batcher) send(calls []*Call) {
 		b.sendPatiently(calls)
 		return
 	}
-	start, limits := time.Now(), b.server.env.Timeouts
+
+	start := time.Now()
+	limits := b.server.env.Timeouts
 	var elapsed time.Duration // without the lag
 	calls, outcome, unreachable := b.attempt(&elapsed, calls)
-	for attempts, repeats := 1, 0; len(calls) > 0 && repeats < 2; attempts++ {
+
+	repeats := 0
+	for attempts := 1; len(calls) > 0 && repeats < 2; attempts++ {
 		failure := calls[0].Err
 		full := redisconn.IsServerFull(failure)
 		elapsed += pauseBeforeRetry(attempts, full)
 		if elapsed > b.server.retryWindow() || attempts == maxAttempts {
 			break
 		}
+
 		previous := outcome
 		calls, outcome, unreachable = b.attempt(&elapsed, calls)
 		if full && len(calls) == 0 { // no outage will report the cause
 			b.server.WarnOnce("maxclients", fmt.Errorf("requests wait for a connection: %w", failure))
 		}
-		if !full && outcome == previous && outcome != wire.Unknown && outcome != wire.Stale {
+
+		definite := !full && outcome != wire.Unknown && outcome != wire.Stale
+		if definite && outcome == previous {
 			repeats++
 		}
 	}
+
 	blamedOnLag := len(calls) > 0 && errors.Is(calls[0].Err, lag.ErrOverloaded)
 	timedOut := wire.IsTimeout(unreachable) || blamedOnLag
-	if wait := limits.Step / 5; timedOut && elapsed+wait < limits.Call && b.server.Breaker.serverResponds(wait) {
-		calls, _, unreachable = b.attempt(&elapsed, calls)
+	probeWait := limits.Step / 5
+	if timedOut && elapsed+probeWait < limits.Call {
+		onlyConnectionWasSilent := b.server.Breaker.serverResponds(probeWait)
+		if onlyConnectionWasSilent {
+			calls, _, unreachable = b.attempt(&elapsed, calls)
+		}
 	}
+
 	b.lagging.Store(time.Since(start)-elapsed > minLag)
 	if unreachable != nil {
 		b.server.Breaker.RecordFailure(start, unreachable) // before the next batch is taken
@@ -321,7 +350,9 @@ func (b *batcher) attempt(elapsed *time.Duration, calls []*Call) (retry []*Call,
 	} else {
 		*elapsed += srv.execWithin(b.client, timeout, calls)
 	}
-	worst, unreachable = wire.Done, calls[0].Err
+
+	worst = wire.Done
+	unreachable = calls[0].Err
 	for _, c := range calls {
 		if c.Outcome.Replied() {
 			srv.Breaker.RecordReply()
@@ -330,7 +361,8 @@ func (b *batcher) attempt(elapsed *time.Duration, calls []*Call) (retry []*Call,
 			unreachable = nil
 		}
 		if c.needsRetry() {
-			retry, worst = append(retry, c), min(worst, c.Outcome)
+			retry = append(retry, c)
+			worst = min(worst, c.Outcome)
 		} else {
 			base.TrySend(c.done, nil) // c belongs to its caller again
 		}
@@ -345,15 +377,18 @@ func (b *batcher) attempt(elapsed *time.Duration, calls []*Call) (retry []*Call,
 func (b *batcher) prepare(op Op, elapsed *time.Duration) (time.Duration, error) {
 	srv := b.server
 	timeout := srv.env.Timeouts.Call - *elapsed
-	if (op != OpAcquire && op != OpInterrupt) || srv.restartChecked() {
+	needsCheck := op == OpAcquire || op == OpInterrupt
+	if !needsCheck || srv.restartChecked() {
 		return timeout, nil
 	}
+
 	first := srv.restarts.checkedAt.Load() == neverChecked
 	ctx := srv.timeouts.Get(timeout)
 	defer srv.timeouts.Put(ctx)
 	err := srv.CheckRestart(ctx)
 	left := ctx.Remaining()
 	*elapsed += timeout - left
+
 	if err != nil || first {
 		return timeout, srv.blame(ctx, err)
 	}

@@ -87,10 +87,19 @@ func (cl *cleaner) finish(task cleanup) {
 func (cl *cleaner) run() {
 	backoff := firstCleanupBackoff
 	var failed []cleanup
-	for batch := cl.nextBatch(nil); len(batch) > 0; batch = cl.nextBatch(failed) {
-		if failed = cl.send(batch); len(failed) < len(batch) {
+	for {
+		batch := cl.nextBatch(failed)
+		if len(batch) == 0 {
+			return
+		}
+
+		failed = cl.send(batch)
+		if len(failed) < len(batch) {
 			backoff = firstCleanupBackoff // one refused key must not delay the others
-		} else if !base.SleepOrWake(cl.server.env.Lifetime, backoff.Next(), cl.wake) {
+			continue
+		}
+
+		if !base.SleepOrWake(cl.server.env.Lifetime, backoff.Next(), cl.wake) {
 			return
 		}
 	}
@@ -103,9 +112,11 @@ func (cl *cleaner) nextBatch(failed []cleanup) (batch []cleanup) {
 	cl.pending = append(cl.pending, failed...)
 	outOfTime := !cl.closedAt.IsZero() && time.Since(cl.closedAt) > cl.server.env.Timeouts.Step
 	if len(cl.pending) == 0 || outOfTime {
-		cl.pending, cl.running = nil, false
+		cl.pending = nil
+		cl.running = false
 		return nil
 	}
+
 	n := min(len(cl.pending), wire.MaxBatch)
 	batch, cl.pending = cl.pending[:n], cl.pending[n:]
 	return batch
@@ -119,17 +130,21 @@ func (cl *cleaner) send(batch []cleanup) (failed []cleanup) {
 		calls[i] = &Call{Key: task.key, Build: task.build}
 	}
 	srv.SendNow(context.Background(), cl.server.env.Timeouts.Call, calls)
+
 	for i, task := range batch {
-		next, err := srv, calls[i].Err
+		err := calls[i].Err
+		next := srv
 		if err != nil && srv.cluster != nil {
 			next = srv.cluster.Next(task.key, srv, err)
 		}
-		if left := time.Until(task.deadline); next != srv {
+
+		left := time.Until(task.deadline)
+		if next != srv {
 			next.CleanUp(task.key, left, task.build)
 		} else if err != nil && left > 0 {
 			failed = append(failed, task)
 			if !calls[i].Outcome.Replied() {
-				continue
+				continue // the callers of Cleaning must keep waiting
 			}
 		}
 		cl.finish(task)

@@ -71,8 +71,13 @@ func (h *Health) Report(ctx context.Context, c *Call) {
 	if c.Outcome.Replied() {
 		h.lastReply.touch()
 	}
+
+	stillHealthy := c.Err == nil && !h.down.Load()
+	if stillHealthy || h.env.Closed() {
+		return
+	}
+
 	switch {
-	case c.Err == nil && !h.down.Load(), h.env.Closed():
 	case wire.IsWrongType(c.Err):
 		if h.lastWrongType.Load() == 0 || time.Since(h.lastWrongType.time()) > time.Minute {
 			h.lastWrongType.touch()
@@ -96,22 +101,35 @@ func (h *Health) ReportProbe(ctx context.Context, err error) {
 func (h *Health) transition(c *Call) lock.Event {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	switch c.Op {
 	case OpAcquire, OpPutRecord, OpReserve, OpSettle:
 		// While one of these is refused, the success of another operation is no recovery.
 		h.refused[c.Op] = c.Outcome == wire.Refused && !wire.IsNotReady(c.Err)
 	}
-	switch now := time.Now(); {
-	case c.Err != nil && !h.down.Swap(true):
-		h.firstFailure, h.lastFailure = now, now
+
+	now := time.Now()
+	if c.Err != nil {
+		h.lastFailure = now
+		if wasDown := h.down.Swap(true); wasDown {
+			return nil
+		}
+		h.firstFailure = now
 		h.onOutage()
 		return lock.BackendFailed{Err: fmt.Errorf("redislock: %w", &redisconn.ServerError{Server: h.Name, Err: c.Err})}
-	case c.Err != nil || slices.Contains(h.refused[:], true):
-		h.lastFailure = now
-	case now.Sub(h.lastFailure) >= recoveryTime && h.down.Swap(false):
-		return lock.BackendRecovered{Backend: h.Name, After: now.Sub(h.firstFailure)}
 	}
-	return nil
+
+	if slices.Contains(h.refused[:], true) {
+		h.lastFailure = now
+		return nil
+	}
+	if now.Sub(h.lastFailure) < recoveryTime {
+		return nil
+	}
+	if wasDown := h.down.Swap(false); !wasDown {
+		return nil
+	}
+	return lock.BackendRecovered{Backend: h.Name, After: now.Sub(h.firstFailure)}
 }
 
 // SetRetired records whether another server has replaced this one. Retirement ends
@@ -119,7 +137,11 @@ func (h *Health) transition(c *Call) lock.Event {
 func (h *Health) SetRetired(retired bool) {
 	h.retired.Store(retired)
 	h.mu.Lock()
-	recovered, after := retired && h.down.Swap(false), time.Since(h.firstFailure)
+	recovered := false
+	if retired {
+		recovered = h.down.Swap(false)
+	}
+	after := time.Since(h.firstFailure)
 	h.mu.Unlock()
 	if recovered {
 		h.env.Observe(context.Background(), lock.BackendRecovered{Backend: h.Name, After: after})
@@ -144,7 +166,8 @@ func (h *Health) repliedSince(t time.Time) bool { return h.lastReply.time().Afte
 
 // NextSilenceCheck returns when a waiter should call ClaimSilenceCheck.
 func (h *Health) NextSilenceCheck() time.Time {
-	replied, checked := h.lastReply.time(), h.lastSilenceCheck.time()
+	replied := h.lastReply.time()
+	checked := h.lastSilenceCheck.time()
 	if checked.After(replied) {
 		return checked.Add(h.env.Timeouts.Call) // the running check must have its reply by then
 	}
@@ -229,13 +252,18 @@ func (srv *Server) sharedRestartCheck() <-chan singleflight.Result {
 	return srv.restarts.checking.DoChan("", func() (any, error) {
 		ctx, cancel := lag.WithTimeout(context.WithValue(context.Background(), checkingKey{}, true), srv.env.Timeouts.Call)
 		defer cancel()
-		for start, attempts := time.Now(), 1; ; attempts++ {
+
+		start := time.Now()
+		for attempts := 1; ; attempts++ {
 			closed := srv.Endpoint.ClosedCount()
 			_, err := srv.inspect(ctx, srv.restarts.client)
 			if err == nil {
 				srv.restarts.checkedAt.Store(closed)
+				return nil, nil
 			}
-			if err == nil || base.Is[redisconn.DialError](err) || time.Since(start) > srv.retryWindow() || attempts == maxAttempts {
+
+			cannotConnect := base.Is[redisconn.DialError](err)
+			if cannotConnect || time.Since(start) > srv.retryWindow() || attempts == maxAttempts {
 				return nil, err
 			}
 		}
@@ -246,10 +274,12 @@ func (srv *Server) sharedRestartCheck() <-chan singleflight.Result {
 // The very first check is left to CheckRestart.
 func (srv *Server) checkOnConnect(o *redis.Options) {
 	o.OnConnect = redisconn.Chain(o.OnConnect, func(ctx context.Context, conn *redis.Conn) error {
-		closed, checkedAt := srv.Endpoint.ClosedCount(), srv.restarts.checkedAt.Load()
+		closed := srv.Endpoint.ClosedCount()
+		checkedAt := srv.restarts.checkedAt.Load()
 		if checkedAt == closed || checkedAt == neverChecked || ctx.Value(checkingKey{}) != nil {
 			return nil
 		}
+
 		restarted, err := srv.inspect(ctx, conn)
 		if restarted {
 			return wire.ErrRestarted
@@ -271,7 +301,8 @@ func (srv *Server) inspect(ctx context.Context, client redis.Cmdable) (restarted
 	}
 	if base.Is[redis.Error](err) {
 		return false, nil // locks still work without INFO
-	} else if err != nil {
+	}
+	if err != nil {
 		return false, err
 	}
 
@@ -286,9 +317,11 @@ func (srv *Server) inspect(ctx context.Context, client redis.Cmdable) (restarted
 	// A former master of a Cluster has no locks to lose. It calls itself a master for a
 	// moment after its start, until the other nodes correct it.
 	replaced := srv.cluster != nil && (srv.retired.Load() || infoField(info, "role") == "slave")
-	if !srv.restarts.record(infoField(info, "run_id"), started, srv.created, replaced) {
+	restarted = srv.restarts.record(infoField(info, "run_id"), started, srv.created, replaced)
+	if !restarted {
 		return false, nil
 	}
+
 	srv.env.OnDataLoss(srv)
 	if left := srv.GraceLeft(); left > 0 {
 		srv.env.Observe(context.Background(), lock.KeptBack{Backend: srv.Name, For: left.Round(time.Millisecond)})
@@ -309,11 +342,14 @@ func infoField(info, name string) string {
 func (d *restartDetector) record(runID string, started, watchingSince time.Time, replaced bool) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	restarted := runID != d.runID
 	if d.runID == "" {
 		restarted = started.Add(-time.Second).After(watchingSince)
 	}
-	d.runID, restarted = runID, restarted && !replaced
+	restarted = restarted && !replaced
+	d.runID = runID
+
 	if restarted {
 		d.count.Add(1)
 		// Use the latest possible start, because the grace period must not end early.

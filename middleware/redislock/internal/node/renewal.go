@@ -40,9 +40,13 @@ type patientPool struct {
 
 func newPatientPool(env *Env, e *redisconn.Endpoint) *patientPool {
 	client := e.NewClient(PatientConns, func(o *redis.Options) {
-		o.DialTimeout, o.ReadTimeout, o.WriteTimeout = patientDialSteps*env.Timeouts.Step, -1, -1
+		const noTimeout = -1
+		o.DialTimeout = patientDialSteps * env.Timeouts.Step
+		o.ReadTimeout = noTimeout
+		o.WriteTimeout = noTimeout
 	})
 	e.Retain(client, redisconn.Retention{Count: RenewalConns})
+
 	slots := make(chan struct{}, PatientConns)
 	closeClient := func() {
 		// go-redis logs a reply that arrives while its client is being closed.
@@ -74,6 +78,7 @@ func (srv *Server) Renew(ctx context.Context, timeout time.Duration, until time.
 		srv.SendNow(ctx, timeout, calls)
 		return
 	}
+
 	start := time.Now()
 	silence, cancel := lag.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -82,9 +87,11 @@ func (srv *Server) Renew(ctx context.Context, timeout time.Duration, until time.
 			srv.reportSlowRenewal(ctx, start)
 		}
 	})
+
 	patience, stop := context.WithDeadline(srv.env.Lifetime, until)
 	defer stop()
 	srv.exec(patience, pool.sender, calls)
+
 	if calls[0].Outcome.Replied() {
 		pool.lastReply.touch()
 	}

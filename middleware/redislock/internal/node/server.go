@@ -82,10 +82,12 @@ type Server struct {
 func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *Server {
 	srv := &Server{Health: NewHealth(env, name), Endpoint: e, cluster: cluster}
 	e.Join(env.Endpoints, e.CloseSpare)
+
 	limit := max(1, e.Options.PoolSize/2)
 	acquireClient := e.NewClient(limit+2, srv.checkOnConnect) // plus interrupts and INFO
 	srv.holderClient = e.NewClient(limit + RenewalConns + 1)  // plus clean-up
 	srv.holder = e.WithHooks(srv.holderClient)
+
 	runningStreams := redisconn.Retention{Count: 1, UsedWithin: streamRetention}
 	srv.StreamReader = e.Retain(e.NewClient(maxStreamReaders), runningStreams)
 	srv.StreamWriter = e.Retain(e.NewClient(limit), runningStreams)
@@ -98,7 +100,8 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 		}
 	}
 	acquire := e.WithHooks(acquireClient)
-	record, quota := e.WithHooks(e.NewClient(2*limit)), e.WithHooks(e.NewClient(2*limit))
+	record := e.WithHooks(e.NewClient(2 * limit))
+	quota := e.WithHooks(e.NewClient(2 * limit))
 	addBatcher(acquire, limit, wire.MaxBatch, OpAcquire)
 	addBatcher(acquire, 1, wire.MaxBatch, OpInterrupt)
 	addBatcher(srv.holder, limit, wire.MaxBatch, OpRelease)
@@ -106,6 +109,7 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	addBatcher(record, limit, maxRecordBatch, OpPutRecord, OpDropRecord)
 	addBatcher(quota, limit, maxQuotaBatch, OpReserve, OpCheckQuota)
 	addBatcher(quota, limit, maxQuotaBatch, OpSettle, OpRenewReservation)
+
 	// The periodic calls of all streams arrive at once, so calls that delay a request have their own queues.
 	logOps := []Op{OpAwaitedWrite, OpPeriodicWrite, OpAwaitedCheck, OpPeriodicCheck, OpReadLog}
 	logs := e.WithHooks(e.NewClient(len(logOps) * logConns))
@@ -122,7 +126,8 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	srv.restarts.checkedAt.Store(neverChecked)
 	srv.cleaner = cleaner{server: srv, wake: make(chan struct{}, 1), latest: make(map[string]chan struct{})}
 	srv.Breaker = NewBreaker(srv.Health, newProber(srv).probe)
-	srv.Breaker.beforeClose = srv.cleaner.flush      // abandoned tokens block their keys until the cleaner has run
+	srv.Breaker.beforeClose = srv.cleaner.flush // abandoned tokens block their keys until the cleaner has run
+
 	subscriber := e.NewClient(1, srv.checkOnConnect) // a client's only connection is never closed as spare
 	srv.Inbox = inbox.New(&env.Inboxes, srv, acquireClient, subscriber)
 	return srv
