@@ -144,7 +144,8 @@ func (c *cluster) serverAt(addr string) (*node.Server, error) {
 func (c *cluster) ensureMaster(addr string) *master {
 	if c.masters[addr] == nil {
 		o := *c.template.Load()
-		o.Addr, o.NodeAddress = addr, addr
+		o.Addr = addr
+		o.NodeAddress = addr
 		srv := node.NewServer(c.env, "redis at "+addr, redisconn.FromNode(o, c.env.Timeouts.Step, c.newClient), c)
 		srv.Start()
 		c.masters[addr] = &master{Server: srv, lastSeen: time.Now()}
@@ -187,6 +188,7 @@ func (c *cluster) ensureLoaded(ctx context.Context) error {
 	if c.breaker.Open.IsSet() {
 		return c.breaker.Err()
 	}
+
 	start := time.Now()
 	err := c.load(ctx)
 	switch {
@@ -224,6 +226,7 @@ func (c *cluster) fetch() error {
 	defer c.running.Leave()
 	ctx, cancel := lag.WithTimeout(c.env.Lifetime, refreshSteps*c.env.Timeouts.Step)
 	defer cancel()
+
 	var mu sync.Mutex
 	var addrs []string
 	// ForEachMaster reloads the map before it calls the function.
@@ -236,6 +239,7 @@ func (c *cluster) fetch() error {
 	if c.env.Closed() {
 		return wire.ErrClosed
 	}
+
 	c.health.ReportProbe(ctx, err)
 	if err == nil {
 		c.breaker.RecordReply()
@@ -248,10 +252,26 @@ func (c *cluster) fetch() error {
 // updateMasters adds the masters at addrs and retires the others.
 func (c *cluster) updateMasters(addrs []string) {
 	now := time.Now()
-	var retired, expired []*node.Server
 	c.mu.Lock()
 	known := len(c.masters)
-	var heirs []*master // those that may have taken over the slots of a former master
+	heirs := c.addMasters(addrs)
+	added := len(c.masters) > known
+	retired, expired := c.retireMasters(addrs, heirs, now)
+	c.mu.Unlock()
+
+	for _, srv := range retired {
+		srv.SetRetired(true)
+	}
+	_ = node.CloseAll(expired)
+
+	if added && c.loaded.Load() {
+		c.env.OnDataLoss(nil) // a promoted replica may lack some locks
+	}
+}
+
+// addMasters makes sure that each address has an active master. It returns the masters that may have
+// taken over the slots of a former master. c.mu must be held.
+func (c *cluster) addMasters(addrs []string) (heirs []*master) {
 	for _, addr := range addrs {
 		m := c.ensureMaster(addr)
 		m.SetRetired(false)
@@ -259,10 +279,16 @@ func (c *cluster) updateMasters(addrs []string) {
 			heirs = append(heirs, m)
 		}
 	}
+
 	if heirs == nil { // slots can have migrated to any master
 		heirs = slices.Collect(maps.Values(c.masters))
 	}
-	added := len(c.masters) > known
+	return heirs
+}
+
+// retireMasters records that only the masters at addrs have slots. It returns the unused other masters,
+// and those among them that it has removed after masterRetention. c.mu must be held.
+func (c *cluster) retireMasters(addrs []string, heirs []*master, now time.Time) (retired, expired []*node.Server) {
 	for addr, m := range c.masters {
 		hadSlots := m.hasSlots
 		m.hasSlots = slices.Contains(addrs, addr)
@@ -271,23 +297,19 @@ func (c *cluster) updateMasters(addrs []string) {
 				heir.InheritGrace(m.Server)
 			}
 		}
+
 		// A master in use stays, because a MOVED reply can be newer than the map.
-		if m.used.Swap(false) || m.hasSlots {
+		used := m.used.Swap(false)
+		if used || m.hasSlots {
 			m.lastSeen = now
 			continue
 		}
+
 		retired = append(retired, m.Server)
 		if now.Sub(m.lastSeen) > masterRetention {
 			delete(c.masters, addr)
 			expired = append(expired, m.Server)
 		}
 	}
-	c.mu.Unlock()
-	for _, srv := range retired {
-		srv.SetRetired(true)
-	}
-	_ = node.CloseAll(expired)
-	if added && c.loaded.Load() {
-		c.env.OnDataLoss(nil) // a promoted replica may lack some locks
-	}
+	return retired, expired
 }

@@ -65,7 +65,8 @@ func NewSingle(env *node.Env, client *redis.Client) *Router {
 func (r *Router) Do(ctx context.Context, maxWait time.Duration, c *node.Call) error {
 	err := r.send(ctx, maxWait, c)
 	if err != nil {
-		c.Outcome, c.Err = wire.Unsent, err
+		c.Outcome = wire.Unsent
+		c.Err = err
 	} else {
 		c.Server.Report(ctx, c)
 		if c.Err == nil {
@@ -73,6 +74,7 @@ func (r *Router) Do(ctx context.Context, maxWait time.Duration, c *node.Call) er
 		}
 		err = wire.Unavailable(c.Err)
 	}
+
 	if c.Op == node.OpDropRecord && c.Server != nil && !c.RefusedPermanently() {
 		c.Server.CleanUp(c.Key, node.StoreCleanupTime, c.Build)
 	}
@@ -91,17 +93,20 @@ func (r *Router) Renew(ctx context.Context, maxWait time.Duration, until time.Ti
 	var patient <-chan *node.Call
 	for {
 		err := r.Do(ctx, maxWait, c)
-		if c.Outcome.Replied() || c.Server == nil || r.Env.Closed() || ctx.Err() != nil {
+		serverSilent := !c.Outcome.Replied() && c.Server != nil
+		if !serverSilent || r.Env.Closed() || ctx.Err() != nil {
 			return err
 		}
 		if proceed := failed(err); !proceed {
 			return err
 		}
+
 		if patient == nil {
 			queued, dequeue := context.WithCancel(ctx)
 			defer dequeue()
 			patient = c.Server.SendPatiently(queued, until, c)
 		}
+
 		select {
 		case late := <-patient:
 			if late.Outcome == wire.Done {
@@ -247,12 +252,15 @@ func (q *Quorum) Broadcast(ctx context.Context, maxWait time.Duration, newCall f
 		if c == nil {
 			continue
 		}
+
 		n++
 		if !q.Running.Enter() {
-			c.Outcome, c.Err = wire.Unsent, wire.ErrClosed
+			c.Outcome = wire.Unsent
+			c.Err = wire.ErrClosed
 			results <- Result{c, member, c.Err}
 			continue
 		}
+
 		go func() {
 			defer q.Running.Leave()
 			err := router.Do(ctx, maxWait, c)
