@@ -179,19 +179,34 @@ func (in *Inbox) setStatus(status Status) {
 func (in *Inbox) deliver(message string) {
 	token, text, _ := strings.Cut(message, " ")
 	fence, err := strconv.ParseUint(text, 10, 64)
-	if err != nil && text != "interrupt" && text != "superseded" {
+	lockMessage := err == nil || text == "interrupt" || text == "superseded"
+	if !lockMessage {
 		if in.hub.OnMessage != nil {
 			in.hub.OnMessage(token, text)
 		}
 		return
 	}
-	var onInterrupt func()
+
+	if onInterrupt := in.notifyRecipient(token, text, fence); onInterrupt != nil {
+		onInterrupt()
+	}
+}
+
+// notifyRecipient applies a message of the lock protocol. For an interrupt, it returns the
+// recipient's callback, which must run without in.mu.
+func (in *Inbox) notifyRecipient(token, text string, fence uint64) (onInterrupt func()) {
 	in.mu.Lock()
-	switch r := in.recipients[token]; {
-	case r == nil: // the caller has left, and abandons its token itself
+	defer in.mu.Unlock()
+
+	r := in.recipients[token]
+	if r == nil {
+		return nil // the caller has left, and abandons its token itself
+	}
+
+	switch {
 	case text == "interrupt":
 		r.Interrupted.Store(true)
-		onInterrupt = r.OnInterrupt
+		return r.OnInterrupt
 	case text == "superseded":
 		r.Superseded.Store(true)
 		r.Wake()
@@ -201,10 +216,7 @@ func (in *Inbox) deliver(message string) {
 		r.Drain()
 		base.TrySend(r.Grants, fence)
 	}
-	in.mu.Unlock()
-	if onInterrupt != nil {
-		onInterrupt()
-	}
+	return nil
 }
 
 // A Hub holds what the inboxes of one Locker share.
@@ -262,20 +274,30 @@ var errPublishForbidden = errors.New("PUBLISH in scripts")
 func (in *Inbox) run() {
 	var backoff async.Backoff
 	var failingSince time.Time // first of consecutive failures on a reachable server
-	for pause := time.Duration(0); base.Sleep(in.ctx, pause); {
+	var pause time.Duration
+	for {
+		if !base.Sleep(in.ctx, pause) {
+			return
+		}
+
 		start := time.Now()
 		subscribed, err := in.receive()
 		in.setStatus(Down)
-		if outcome := wire.Classify(err); subscribed || outcome == wire.Unsent || outcome == wire.Stale {
+
+		outcome := wire.Classify(err)
+		unsent := outcome == wire.Unsent || outcome == wire.Stale
+		if subscribed || unsent {
 			failingSince = time.Time{}
 		} else if failingSince.IsZero() {
 			failingSince = start
 		}
+
 		if reason := in.restriction(err, failingSince); reason != nil {
 			in.warnOfPolling(reason)
 			pause = forbiddenPause
 			continue
 		}
+
 		if time.Since(start) > async.MaxBackoff {
 			backoff = 0
 		}
@@ -294,6 +316,7 @@ func (in *Inbox) receive() (subscribed bool, err error) {
 	if err := in.server.CheckRestart(check); err != nil {
 		return false, wire.UnsentError{Err: err}
 	}
+
 	ctx, cancel := lag.WithTimeout(in.ctx, in.hub.Timeouts.Call)
 	defer cancel()
 	sub := in.subscriber.Subscribe(ctx)
@@ -303,6 +326,7 @@ func (in *Inbox) receive() (subscribed bool, err error) {
 		return false, err
 	}
 	defer context.AfterFunc(in.ctx, closeSub)() // unblocks the read
+
 	watching, stop := context.WithCancel(in.ctx)
 	defer stop()
 	reading := withoutRedial()
@@ -312,6 +336,7 @@ func (in *Inbox) receive() (subscribed bool, err error) {
 		if err != nil {
 			return subscribed, err
 		}
+
 		in.received.Add(1)
 		switch m := message.(type) {
 		case *redis.Subscription:
@@ -359,12 +384,20 @@ func (in *Inbox) CheckConnection() { base.TrySend(in.pingNow, struct{}{}) }
 // watch closes sub if no message follows a PING. The message need not be the PONG.
 func (in *Inbox) watch(ctx context.Context, sub *redis.PubSub) {
 	for base.SleepOrWake(ctx, pingInterval, in.pingNow) {
-		before := in.received.Load()
-		if sub.Ping(withoutRedial()) != nil || !async.Poll(ctx, in.hub.Timeouts.Step, func() bool { return in.received.Load() != before }) {
+		if alive := in.ping(ctx, sub); !alive {
 			_ = sub.Close()
 			return
 		}
 	}
+}
+
+// ping sends a PING, and reports whether any message arrives within the timeout.
+func (in *Inbox) ping(ctx context.Context, sub *redis.PubSub) bool {
+	before := in.received.Load()
+	if err := sub.Ping(withoutRedial()); err != nil {
+		return false
+	}
+	return async.Poll(ctx, in.hub.Timeouts.Step, func() bool { return in.received.Load() != before })
 }
 
 // checkRights returns nil if scripts can publish to the inbox. The lock scripts ignore a failed
@@ -382,11 +415,14 @@ func (in *Inbox) checkRights() error {
 	case len(reply) != 2:
 		return fmt.Errorf("%w: the check got the reply %q", errPublishForbidden, reply)
 	}
-	switch numsub, publish := reply[0], reply[1]; {
-	case publish != "":
-		return fmt.Errorf("%w: %s", errPublishForbidden, publish)
-	case wire.IsForbiddenText(numsub):
-		in.server.WarnOnce("numsub", fmt.Errorf("PUBSUB NUMSUB in scripts: %s: a lock can be given to a process that died waiting, and then stays held for its TTL; allow PUBSUB", numsub))
+
+	numsubFailure := reply[0]
+	publishFailure := reply[1]
+	switch {
+	case publishFailure != "":
+		return fmt.Errorf("%w: %s", errPublishForbidden, publishFailure)
+	case wire.IsForbiddenText(numsubFailure):
+		in.server.WarnOnce("numsub", fmt.Errorf("PUBSUB NUMSUB in scripts: %s: a lock can be given to a process that died waiting, and then stays held for its TTL; allow PUBSUB", numsubFailure))
 	}
 	return nil
 }
