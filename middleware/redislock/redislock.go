@@ -101,6 +101,7 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 	case err != nil:
 		return nil, err
 	}
+
 	env, cancel := c.newEnv()
 	checkHooks(env, client)
 	var router *route.Router
@@ -109,6 +110,7 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 	} else {
 		router = route.NewSingle(env, single)
 	}
+
 	store := &recordStore{Reclaimer: recordstore.New(router)}
 	logs := runlink.NewLogStore(router)
 	l := &Locker{
@@ -124,6 +126,7 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 	}
 	stores.Provide(&l.storeProvider, stores.Redis, l.storeSet)
 	stores.ProvideHolder(&l.storeProvider, l.locks.Holder)
+
 	router.Start()
 	return l, nil
 }
@@ -142,9 +145,11 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 	if err := errors.Join(optionErr, clientErr); err != nil {
 		return nil, err
 	}
+
 	env, cancel := c.newEnv()
 	checkHooks(env, masters[0]) // all clients have the same version of go-redis
 	quorum := route.NewQuorum(env, masters)
+
 	store := &recordStore{Reclaimer: recordstore.NewQuorum(quorum)}
 	l := &Locker{
 		locks:        mutex.NewQuorum(quorum, c.handoff),
@@ -156,6 +161,7 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 	}
 	stores.Provide(&l.storeProvider, stores.Redis, l.storeSet)
 	stores.ProvideHolder(&l.storeProvider, l.locks.Holder)
+
 	quorum.Start()
 	return l, nil
 }
@@ -209,7 +215,8 @@ func (l *Locker) Interrupt(ctx context.Context, key string) (bool, error) {
 func (l *Locker) storeSet() (stores.Set, error) {
 	set := stores.Set{Records: l.records, Reservations: l.reservations, Logs: l.logs}
 	if l.slots != nil {
-		set.Slots, set.Closer = l.slots, l.slots
+		set.Slots = l.slots
+		set.Closer = l.slots
 	}
 	return set, nil
 }

@@ -133,7 +133,8 @@ func (s *Script) Command(keysAndArgs ...any) Command {
 // IncludeSource turns EVALSHA into EVAL. It leaves a plain command unchanged.
 func (c Command) IncludeSource() {
 	if c.Script != nil {
-		c.Args[0], c.Args[1] = "eval", c.Script.source
+		c.Args[0] = "eval"
+		c.Args[1] = c.Script.source
 	}
 }
 
@@ -264,8 +265,15 @@ func hasNoConnection(err error) bool {
 // IsUnreachable reports whether err means that the server is down or silent. Other
 // errors without a reply can come from the application's hooks.
 func IsUnreachable(err error) bool {
-	return err != nil && !IsLocal(err) && (base.Is[net.Error](err) || base.Is[redisconn.DialError](err) ||
-		errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, context.DeadlineExceeded))
+	if err == nil || IsLocal(err) {
+		return false
+	}
+	if base.Is[net.Error](err) || base.Is[redisconn.DialError](err) {
+		return true
+	}
+
+	closedByServer := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+	return closedByServer || errors.Is(err, context.DeadlineExceeded)
 }
 
 // IsTimeout reports whether err is a network timeout.
