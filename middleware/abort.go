@@ -11,14 +11,16 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// partial reports whether a response has started and its body may be incomplete.
-func partial(w http.ResponseWriter, r *http.Request, p respwriter.Progress) bool {
+// mayBeTruncated reports whether a response has started, and nothing in HTTP proves that its body
+// is complete.
+func mayBeTruncated(w http.ResponseWriter, r *http.Request, p respwriter.Progress) bool {
 	if !p.Written() || r.Method == http.MethodHead || hijacked(w, p) {
 		return false
 	}
 	if p.Status() == http.StatusNoContent || p.Status() == http.StatusNotModified {
 		return false
 	}
+
 	declared, err := strconv.Atoi(respwriter.SentLength(w, p))
 	return err != nil || declared != p.Size()
 }
@@ -34,19 +36,32 @@ func hijacked(w http.ResponseWriter, p respwriter.Progress) bool {
 
 // A handlerPanic describes a handler that has not returned.
 type handlerPanic struct {
-	partial bool // whether endAfterPanic must break the connection
+	mustAbort bool // whether endAfterPanic must break the connection
 	// Cause of the handler's context, if the handler reacted with http.ErrAbortHandler, as
 	// httputil.ReverseProxy does. Metrics do not count that as a panic.
 	cancelled error
 }
 
+// handlerDidNotReturn reports whether the handler panicked or called runtime.Goexit.
+// runHandler stores the bare ErrRunFailed before the call, and replaces it afterwards.
+//
+// Do not use errors.Is. A handler that returned after a rejected model call has a cause
+// that wraps ErrRunFailed, and it must not count as a panic.
+func (req *request) handlerDidNotReturn() bool {
+	return req.cause == ErrRunFailed
+}
+
 // notePanic must be deferred. It sets req.panicked and lets the panic continue. ctx and w
 // belong to the handler.
 func (req *request) notePanic(ctx context.Context, w http.ResponseWriter, sent respwriter.Progress) {
-	if req.cause != ErrRunFailed {
+	if !req.handlerDidNotReturn() {
 		return
 	}
-	req.panicked.partial = !inShared(req.ctx) && partial(w, req.r, sent)
+
+	// A Sharer aborts its responses itself.
+	req.panicked.mustAbort = !inShared(req.ctx) && mayBeTruncated(w, req.r, sent)
+
+	// The value of the panic matters only if the handler was cancelled.
 	if ctx.Err() == nil {
 		return
 	}
@@ -60,17 +75,19 @@ func (req *request) notePanic(ctx context.Context, w http.ResponseWriter, sent r
 
 // endAfterPanic replaces respond after a panic. It must run after the key has been released.
 func (req *request) endAfterPanic() {
-	if req.cause == ErrRunFailed {
+	if req.handlerDidNotReturn() {
 		req.removeUploads()
 	}
 	if req.outerResponds() {
 		return
 	}
-	if req.panicked.partial {
+
+	if req.panicked.mustAbort {
 		defer req.guard.breakConnection(req.client, req.r) // even if the observer panics
 	}
-	if cause := req.panicked.cancelled; cause != nil && reasonFor(cause) != "" {
-		req.observe(req.r.Context(), lock.Denied{Key: req.key, Reason: string(reasonFor(cause)), Wait: req.elapsed(), Err: cause})
+	cause := req.panicked.cancelled
+	if reason := reasonFor(cause); reason != "" {
+		req.observe(req.r.Context(), lock.Denied{Key: req.key, Reason: string(reason), Wait: req.elapsed(), Err: cause})
 	}
 }
 
@@ -111,9 +128,12 @@ func (g *Guard) breakConnection(w http.ResponseWriter, r *http.Request) {
 // abortUnsent ends a response that the client has not received completely. A disconnected
 // client is routine and causes no panic.
 func (g *Guard) abortUnsent(w http.ResponseWriter, r *http.Request) {
-	if !clientLeft(r.Context()) || !respwriter.FailWrites(w) {
-		g.abort(w, r)
+	if clientLeft(r.Context()) {
+		if reached := respwriter.FailWrites(w); reached {
+			return
+		}
 	}
+	g.abort(w, r)
 }
 
 var connectionHidden = degrade.Problem{

@@ -23,13 +23,18 @@ var responseMemoryFull = degrade.Problem{Feature: degrade.Guard, Cause: "respons
 	Message: "requests are rejected because the memory for responses is full; " +
 		"raise WithResponseMemory or the memory limit, and disconnect stalled clients with a write timeout"}
 
+// buffersResponse reports whether the response will be shared, recorded or logged.
+func (req *request) buffersResponse() bool {
+	return req.run != nil || req.entry != nil || req.stream != nil
+}
+
 // admit rejects a request that would buffer a response while the memory for responses is full.
 func (req *request) admit() error {
 	g := req.guard
-	buffers := req.run != nil || req.entry != nil || req.stream != nil
-	if !buffers || !g.responses.Full() {
+	if !req.buffersResponse() || !g.responses.Full() {
 		return nil
 	}
+
 	err := fmt.Errorf("middleware: responses occupy %d bytes or more", g.responses.Limit())
 	g.problems.Report(req.ctx, responseMemoryFull, err)
 	return deny(Unavailable, "the server is buffering too many responses", err)

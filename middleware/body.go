@@ -54,12 +54,15 @@ func (req *request) installBody() (original io.ReadCloser) {
 	if req.lendsCopy() {
 		body = reqbody.Reopen(body)
 	}
-	original, req.r.Body = req.r.Body, req.buffers.Lend(body, req.guard.bodies)
+
+	original = req.r.Body
+	req.r.Body = req.buffers.Lend(body, req.guard.bodies)
 	return original
 }
 
 func (req *request) restoreBody(original io.ReadCloser) {
-	if body := req.buffers.TakeBack(req.r.Body); !req.lendsCopy() {
+	body := req.buffers.TakeBack(req.r.Body)
+	if !req.lendsCopy() {
 		req.body = body
 	}
 	req.r.Body = original
@@ -71,16 +74,21 @@ func (req *request) lendsCopy() bool { return req.guard.verify != nil && reqbody
 // handlerBody returns the body for the handler. ParseForm reads more than 10 MB only from an
 // http.MaxBytesReader, so the guard's wrappers must not hide that type.
 func (req *request) handlerBody() io.ReadCloser {
-	r := req.r
-	if reflect.TypeOf(r.Body) == maxBytesReaderType && req.body != r.Body && (r.ContentLength < 0 || r.ContentLength > reqbody.SmallBody) &&
-		strings.HasPrefix(r.Header.Get("Content-Type"), "application/x-www-form-urlencoded") {
+	hidesMaxBytesReader := reflect.TypeOf(req.r.Body) == maxBytesReaderType && req.body != req.r.Body
+	if hidesMaxBytesReader && mayBeLargeForm(req.r) {
 		return http.MaxBytesReader(nil, req.body, math.MaxInt64)
 	}
 	return req.body
 }
 
+func mayBeLargeForm(r *http.Request) bool {
+	mayBeLarge := r.ContentLength < 0 || r.ContentLength > reqbody.SmallBody
+	return mayBeLarge && strings.HasPrefix(r.Header.Get("Content-Type"), "application/x-www-form-urlencoded")
+}
+
 func (req *request) peekBody(limit int64) ([]byte, error) {
-	defer req.restoreBody(req.installBody())
+	original := req.installBody()
+	defer req.restoreBody(original)
 	return reqbody.Peek(req.r, limit)
 }
 
@@ -117,15 +125,19 @@ var bodyLengthUnknown = degrade.Problem{
 // wholeBody returns the body for comparison. If the body is unavailable, a request without an
 // Idempotency-Key runs alone, unless the process is short of memory.
 func (req *request) wholeBody(keyed bool) (body []byte, whole bool, err error) {
-	g, ctx := req.guard, req.r.Context()
+	g := req.guard
+	ctx := req.r.Context()
+
 	if !keyed && bodyMayStream(req.r, req.body) {
 		if g.sharer != nil {
 			g.problems.Report(ctx, bodyLengthUnknown, nil)
 		}
 		return nil, false, nil
 	}
+
 	body, err = req.peekBody(g.bodies.MaxBody())
-	switch tooLarge := base.Is[*http.MaxBytesError](err); {
+	tooLarge := base.Is[*http.MaxBytesError](err)
+	switch {
 	case err == nil:
 		return body, true, nil
 	case errors.Is(err, reqbody.ErrConsumed):
@@ -148,7 +160,8 @@ func (req *request) wholeBody(keyed bool) (body []byte, whole bool, err error) {
 // bodyMayStream reports whether the handler may want to respond while the body arrives.
 // body is the replacement for r.Body.
 func bodyMayStream(r *http.Request, body io.ReadCloser) bool {
-	if r.ProtoMajor == 3 && (r.Method == http.MethodGet || r.Method == http.MethodHead || r.Method == http.MethodDelete) {
+	usuallyEmpty := r.Method == http.MethodGet || r.Method == http.MethodHead || r.Method == http.MethodDelete
+	if r.ProtoMajor == 3 && usuallyEmpty {
 		return false // quic-go reports an unknown length for a request without a body
 	}
 	return r.ContentLength < 0 && sameBody(body, r.Body) && !reqbody.Received(r)
@@ -166,11 +179,22 @@ func sameBody(a, b io.ReadCloser) bool {
 // maxReadAhead is the size of the largest body that is read before a request waits.
 const maxReadAhead = 64 << 10
 
+// readAhead reads a small body before the request waits.
+func (req *request) readAhead() {
+	if req.needsReadAhead() {
+		_, _ = req.peekBody(maxReadAhead) // the handler will read the same error
+	}
+}
+
 // needsReadAhead reports whether the body should be read before the request waits.
-// On HTTP/1, net/http detects a disconnect only after the body has been read. Large
-// bodies, streams and bodies that wait for "100 Continue" are left to the handler.
+// Large bodies are left to the handler.
 func (req *request) needsReadAhead() bool {
-	r := req.r
-	return r.ProtoMajor == 1 && r.ContentLength > 0 && r.ContentLength <= maxReadAhead &&
-		r.Header["Expect"] == nil && !reqbody.InMemory(req.body)
+	return readingRevealsDisconnect(req.r) && req.r.ContentLength <= maxReadAhead && !reqbody.InMemory(req.body)
+}
+
+// readingRevealsDisconnect reports whether the guard can read the body of r to detect a disconnect.
+// On HTTP/1, net/http detects one only after the body has been read. Streams and bodies that wait
+// for "100 Continue" are left to the handler.
+func readingRevealsDisconnect(r *http.Request) bool {
+	return r.ProtoMajor == 1 && r.ContentLength > 0 && r.Header["Expect"] == nil
 }

@@ -18,12 +18,16 @@ import (
 // classify derives the key. If a feature compares requests, classify also decides
 // which requests are equal to this one, and whether it is joined or recorded.
 func (req *request) classify() (err error) {
-	g, r := req.guard, req.r
+	g := req.guard
+	r := req.r
 	defer req.buffers.DropCopies()
+
 	req.key, err = req.derive("key", g.key)
 	if err != nil {
 		return err
 	}
+
+	// Under the lease of an outer guard, this guard can record, but it cannot join or log.
 	req.outer = g.outerScope(r.Context(), req.key)
 	if req.outer != nil {
 		g.checkInner(r.Context(), req.outer.guard)
@@ -35,30 +39,25 @@ func (req *request) classify() (err error) {
 			return err
 		}
 	}
-	var plan Plan
-	if g.preset.PerKey { // The key has the role of the Idempotency-Key.
-		event := r.Clone(r.Context())
-		event.Header.Set("Idempotency-Key", "event")
-		plan, err = g.recorder.Plan(event)
-	} else if g.recorder != nil {
-		plan, err = g.recorder.Plan(r)
-	}
+
+	plan, err := g.planRecord(r)
 	if err != nil {
 		return deny(BadIdempotencyKey, err.Error(), err)
 	}
 	joinable := req.outer == nil && g.mayJoin(r.Context()) && shareable(r)
 	if g.preset.PerKey {
-		req.work, req.joinable = fingerprint.Digest(nil).With("per key", req.key).Sum(), joinable
-		if plan.Records {
-			req.entry = &entry{Entry: Entry{Key: req.key, Name: req.work, Work: req.work, Keyed: true}, detach: plan.Detach}
-		}
+		req.joinable = joinable
+		req.identifyEvent(plan)
 		return nil
 	}
+
 	keyed := plan.Key != ""
 	plan.Records = plan.Records && (keyed || shareable(r))
-	if !joinable && !plan.Records && g.grace == 0 {
-		return nil
+	comparesRequests := joinable || plan.Records || g.grace > 0
+	if !comparesRequests {
+		return nil // A plain lock needs only the key.
 	}
+
 	body, whole, err := req.wholeBody(keyed)
 	if !whole {
 		return err // without an error, the request runs alone
@@ -67,15 +66,44 @@ func (req *request) classify() (err error) {
 	return req.identify(body, plan)
 }
 
+// planRecord returns the Recorder's Plan for r. Without a Recorder, the Plan records nothing.
+func (g *Guard) planRecord(r *http.Request) (Plan, error) {
+	if g.recorder == nil {
+		return Plan{}, nil
+	}
+	if g.preset.PerKey { // A webhook's key has the role of the Idempotency-Key.
+		r = r.Clone(r.Context())
+		r.Header.Set("Idempotency-Key", "event")
+	}
+	return g.recorder.Plan(r)
+}
+
+// identifyEvent is like identify for a webhook, whose requests are equal if they have the same key.
+// Package replay recognises such an Entry because its Name is its Work.
+func (req *request) identifyEvent(plan Plan) {
+	req.work = fingerprint.Digest(nil).With("per key", req.key).Sum()
+	if plan.Records {
+		req.entry = &entry{
+			Entry:  Entry{Key: req.key, Name: req.work, Work: req.work, Keyed: true},
+			detach: plan.Detach,
+		}
+	}
+}
+
 // identify sets the request's work and, if plan asks for it, the entry of its record.
 func (req *request) identify(body []byte, plan Plan) (err error) {
-	g, keyed := req.guard, plan.Key != ""
-	var caller, legacy string
+	g := req.guard
+	keyed := plan.Key != ""
+
+	var caller string
 	if g.caller != nil {
-		if caller, err = req.derive("caller", g.caller); err != nil {
+		caller, err = req.derive("caller", g.caller)
+		if err != nil {
 			return err
 		}
 	}
+
+	var legacy string
 	work, changed, err := req.identity(caller, body, g.rules(keyed))
 	if err == nil && changed && plan.Records {
 		legacy, _, err = req.identity("", body, fingerprint.Rules{Keyed: keyed, Legacy: true})
@@ -83,6 +111,7 @@ func (req *request) identify(body []byte, plan Plan) (err error) {
 	if err != nil {
 		return denyInput(err, KeyFailed)
 	}
+
 	name := work
 	req.work = work
 	if keyed {
@@ -92,6 +121,7 @@ func (req *request) identify(body []byte, plan Plan) (err error) {
 		// The user may be only in the context. The entry omits the user, because its values are stored.
 		req.work = fingerprint.Digest(nil).With(req.work, req.stream.Caller).Sum()
 	}
+
 	if plan.Records {
 		req.entry = &entry{
 			Entry:          Entry{Key: req.key, Name: name, Work: work, Keyed: keyed, LegacyWork: legacy},
@@ -112,7 +142,9 @@ func keyedIdentity(key string, r *http.Request, idempotencyKey, identity string)
 
 // derive calls f. An empty value is an error, because all such requests would share it.
 func (req *request) derive(source string, f keyfuncs.Func) (string, error) {
-	defer req.restoreBody(req.installBody())
+	original := req.installBody()
+	defer req.restoreBody(original)
+
 	value, err := f(req.r)
 	if err == nil && value == "" {
 		err = &keyfuncs.Error{Source: source, Err: keyfuncs.ErrMissing}
@@ -160,7 +192,10 @@ func shareable(r *http.Request) bool {
 // OPTIONS requests are verified and guarded like all others. Requests that match [WithSkip], and
 // the routes of [Guard.Stop] and [Guard.Resume], are not verified.
 func WithVerify(verify func(r *http.Request, body []byte) error) Option {
-	return base.Option(required("WithVerify: the function", verify), func(c *config) { c.verify, c.verifyReplaced = verify, c.verify != nil })
+	return base.Option(required("WithVerify: the function", verify), func(c *config) {
+		c.verifyReplaced = c.verify != nil
+		c.verify = verify
+	})
 }
 
 // skips reports whether r goes directly to the handler. With WithVerify, a forged request must not
@@ -177,6 +212,7 @@ func (req *request) verify() error {
 	if req.guard.verify == nil {
 		return nil
 	}
+
 	body, _, err := req.wholeBody(true)
 	if err != nil {
 		return err
@@ -267,7 +303,9 @@ func (g *Guard) rules(keyed bool) fingerprint.Rules {
 // identity returns a value that only equal requests share. changed reports whether
 // the legacy rules may give another value.
 func (req *request) identity(caller string, body []byte, rules fingerprint.Rules) (id string, changed bool, err error) {
-	g, r := req.guard, req.r
+	g := req.guard
+	r := req.r
+
 	var sum string
 	if g.fingerprint == nil {
 		sum, changed = rules.Sum(r, body)
@@ -280,10 +318,12 @@ func (req *request) identity(caller string, body []byte, rules fingerprint.Rules
 		sum, err = g.fingerprint(view, body)
 		changed = call.changed
 	}
+
 	// No custom fingerprint can span origins, because their CORS headers differ.
 	d := make(fingerprint.Digest, 0, 256).With(req.key, r.Method, sum).With(r.Header["Origin"]...)
 	if caller != "" {
-		d, changed = d.With(caller), true
+		d = d.With(caller)
+		changed = true
 	}
 	return d.Sum(), changed, err
 }

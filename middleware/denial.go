@@ -51,15 +51,17 @@ func newDenial(reason Reason, after time.Duration, err error) Denial {
 
 // setHeaders makes h ready for d's response.
 func (d Denial) setHeaders(h http.Header) {
-	// Remove what a stopped handler has set for its own body. See also contentEncoding.
+	// Remove what a stopped handler has set for its own body. writeDenial handles Content-Encoding.
 	for _, name := range [...]string{
 		"Accept-Ranges", "Content-Disposition", "Content-Language", "Content-Length", "Content-Location",
 		"Content-Range", "Etag", "Expires", "Last-Modified", "Trailer",
 	} {
 		h.Del(name)
 	}
+
 	h.Set("Cache-Control", "no-store")
 	maps.Copy(h, d.Header)
+
 	if d.RetryAfter > 0 {
 		h.Set("Retry-After", strconv.FormatInt(roundUp(d.RetryAfter, time.Second), 10))
 		h.Set("Retry-After-Ms", strconv.FormatInt(roundUp(d.RetryAfter, time.Millisecond), 10))
@@ -162,7 +164,11 @@ func (r Reason) detail() string { return cmp.Or(reasons[r].detail, "the request 
 
 // final reports whether a retry would get the same denial.
 func (r Reason) final() bool {
-	return r == OutcomeUnknown || r == CutShort || r == ResponseTooLarge || r == InsufficientQuota
+	switch r {
+	case OutcomeUnknown, CutShort, ResponseTooLarge, InsufficientQuota:
+		return true
+	}
+	return false
 }
 
 // A DenyFunc writes the response to a denied request. It must write the status before a body,
@@ -246,11 +252,13 @@ func writeJSON(w http.ResponseWriter, r *http.Request, status int, contentType s
 	if err != nil {
 		panic(err) // strings and integers only: cannot happen
 	}
+
 	h := w.Header()
 	h.Set("Content-Type", contentType)
 	if h.Get("Content-Encoding") == "" { // Compression changes the length.
 		h.Set("Content-Length", strconv.Itoa(len(body)))
 	}
+
 	w.WriteHeader(status)
 	if r.Method != http.MethodHead {
 		_, _ = w.Write(body) // the client may have gone
@@ -263,8 +271,10 @@ func (g *Guard) writeErrorEvent(w http.ResponseWriter, r *http.Request, f modela
 	if !f.AcceptsEvents() {
 		return
 	}
+
 	denial := &bufferedResponse{header: make(http.Header)}
 	g.deny(denial, r, d)
+
 	failure := modelapi.Failure{Status: d.Status, Reason: string(d.Reason), Message: d.Detail, Body: denial.body.Bytes()}
 	if _, err := w.Write(modelapi.ErrorEvent(f.API, failure)); err == nil {
 		_ = http.NewResponseController(w).Flush()

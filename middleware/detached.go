@@ -42,10 +42,12 @@ func (req *request) detach() {
 	if limit == 0 || req.run != nil || req.outer != nil {
 		return
 	}
+
 	d := &detached{parent: req.ctx, limit: limit}
 	d.Context, d.cancel = context.WithCancelCause(context.WithoutCancel(d.parent))
 	d.disarm = context.AfterFunc(d.parent, d.parentDone)
-	req.ctx, req.detached = d, d
+	req.ctx = d
+	req.detached = d
 }
 
 // or returns d, or ctx if d is nil.

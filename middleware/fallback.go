@@ -78,6 +78,7 @@ func (f *fallbackLocker) acquire(ctx context.Context, key string, o lock.Options
 	case errors.Is(err, lock.ErrUnavailable) && lease.Context().Err() == nil:
 		return lease, nil // only the secondary is unavailable
 	}
+
 	_ = lease.Release(ctx) // after a failure, the TTL frees the key
 	f.primaryResponded(ctx)
 	if errors.Is(err, lock.ErrInterrupted) && ctx.Err() == nil {
@@ -129,13 +130,17 @@ type pairedLease struct {
 
 func newPairedLease(primary, secondary lock.Lease, wait time.Duration) *pairedLease {
 	p := &pairedLease{Lease: primary, secondary: secondary, fence: primary.Fence()}
+
 	// The secondary may have issued a higher fence while this request waited for it.
 	// A larger gap than the wait can explain comes from clock skew and is ignored.
-	if other := secondary.Fence(); p.fence != 0 && other > p.fence && other-p.fence <= uint64((wait+time.Second).Microseconds()) {
+	maxGap := uint64((wait + time.Second).Microseconds())
+	if other := secondary.Fence(); p.fence != 0 && other > p.fence && other-p.fence <= maxGap {
 		p.fence = other
 	}
+
 	ctx, cancel := context.WithCancelCause(primary.Context())
-	p.ctx, p.cancel = lock.NewContext(ctx, p), cancel
+	p.ctx = lock.NewContext(ctx, p)
+	p.cancel = cancel
 	p.disarm = context.AfterFunc(secondary.Context(), func() {
 		if cause := context.Cause(secondary.Context()); errors.Is(cause, lock.ErrInterrupted) {
 			cancel(cause)
@@ -191,11 +196,13 @@ func (f *fallbackLocker) primaryFailed() *fallbackPeriod {
 func (f *fallbackLocker) countRun(ctx context.Context, r *http.Request, lease *fallbackLease) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	out := cmp.Or(f.current.Load(), lease.outage) // the outage may have ended during the wait
 	out.requests++
 	if out.began.IsZero() {
 		f.current.Store(out)
-		out.began, out.route = time.Now(), cmp.Or(ginctx.Route(r), r.Method+" "+r.URL.Path)
+		out.began = time.Now()
+		out.route = cmp.Or(ginctx.Route(r), r.Method+" "+r.URL.Path)
 		f.report(ctx, out, lock.FallbackBegan{Route: out.route, Fallback: f.name, Err: lease.primaryErr})
 	}
 }
@@ -211,6 +218,7 @@ func (f *fallbackLocker) primaryResponded(ctx context.Context) {
 	if out == nil || out.reporting || time.Since(out.failed) < outageOver {
 		return
 	}
+
 	defer f.current.Store(nil)
 	if !out.began.IsZero() {
 		f.report(ctx, out, lock.FallbackEnded{Route: out.route, Fallback: f.name, Requests: out.requests, After: time.Since(out.began)})

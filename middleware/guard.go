@@ -49,12 +49,20 @@ func NewGuard(locks lock.Locker, key keyfuncs.Func, opts ...Option) (*Guard, err
 	if err := errors.Join(required("the lock.Locker", locks), required("the key function", key), err); err != nil {
 		return nil, err
 	}
-	g := &Guard{config: c, locks: locks, key: key, bodies: reqbody.NewPool(c.maxBody, c.bodyMemory)}
-	g.responses = memlimit.Responses.NewPool(c.responseMemory)
-	g.problems.Observer, g.outages.Limit = c.observer, c.outageWait
+
+	g := &Guard{
+		config:    c,
+		locks:     locks,
+		key:       key,
+		bodies:    reqbody.NewPool(c.maxBody, c.bodyMemory),
+		responses: memlimit.Responses.NewPool(c.responseMemory),
+		problems:  degrade.Reporter{Observer: c.observer},
+		outages:   outage.Tracker{Limit: c.outageWait},
+	}
 	if c.fallbackLocks != nil {
 		g.fallback = newFallbackLocker(locks, c.fallbackLocks, c.observer)
 	}
+
 	g.checkSetUp()
 	return g, nil
 }
@@ -92,13 +100,16 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 		next.ServeHTTP(w, r)
 		return true
 	}
-	if adapter, ok := next.(optional.Bypasser); ok {
+	if adapter, ok := next.(optional.Bypasser); ok { // The adapter only reports a set-up problem.
 		adapter.Bypass(&g.problems)
 		return true
 	}
 	g.checkServer(r.Context())
+
 	req := g.newRequest(w, r, next)
 	defer req.buffers.Close()
+
+	// Identify the request.
 	if err := req.verify(); err != nil {
 		return req.respond(req.reject(err))
 	}
@@ -109,6 +120,8 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 	if err := req.classify(); err != nil {
 		return req.respond(req.reject(err))
 	}
+
+	// A record or an earlier Stop answers the request without the lock.
 	req.stream.watch(r)
 	defer req.stream.unwatch()
 	if out, done := req.lookUp(); done {
@@ -117,32 +130,50 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 	if err := req.checkEarlyStop(); err != nil {
 		return req.respond(req.reject(err))
 	}
+
 	if req.joinable {
-		joining := base.Ptr(req) // a copy, so that only joinable requests escape to the heap
-		req.buffers = reqbody.Account{}
+		joining := base.Ptr(req)        // a copy, so that only joinable requests escape to the heap
+		req.buffers = reqbody.Account{} // The copy now owns the buffers.
 		defer joining.buffers.Close()
 		defer joining.handled.copyTo(r)
-		return joining.respond(joining.preferRecord(joining.join()))
+		out := joining.join()
+		return joining.respond(joining.preferRecord(out))
 	}
+
 	defer req.handled.copyTo(r)
-	return req.respond(req.preferRecord(req.execute(r.Context(), w, req.lockOptions(), nil)))
+	out := req.execute(r.Context(), w, req.lockOptions(), nil)
+	return req.respond(req.preferRecord(out))
 }
 
-// execute runs the handler under the lock. run is nil unless the request leads a
-// shared response.
+// execute runs the handler under the lock. run is nil unless the request leads a shared response.
+// A plain lock uses only acquire, supervise, runHandler and release. Each other stage does nothing
+// without its option.
+//
+// The deferred clean-ups run in this order, also after a panic:
+//
+//  1. releaseSlot, so that the next request for a slot does not wait for the stores.
+//  2. endResponse, which can write the last bytes. The record must include them.
+//  3. storeRecord, concurrently with the settlement that endResponse has started.
+//  4. awaitQuota, which waits for that settlement.
+//  5. releaseSlot, for a request that ended before its handler.
+//  6. stream.close, which waits for the end of the log.
+//  7. release. The next holder of the key must see the record, the charge and the log.
+//  8. detached.end, which cancels the parent of the lease's context.
+//  9. endAfterPanic. A client that sees its connection break must find the key free.
 //
 // Each clean-up is deferred before its stage, because an observer can panic inside
 // the stage. A clean-up does nothing if its stage has taken nothing.
-//
-// stream.open and startReserve send their commands in the background, so that the log, the claim
-// and the reservation share one round trip.
 func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.Options, run Run) (out outcome) {
-	req.ctx, req.w, req.run = ctx, w, run
-	defer req.endAfterPanic()
+	req.ctx = ctx
+	req.w = w
+	req.run = run
+	defer req.endAfterPanic() // clean-up 9
+
 	req.detach()
-	defer req.detached.end()
+	defer req.detached.end() // clean-up 8
 	req.ctx = req.stream.cancelOnStop(req.ctx)
 
+	// Plan before the lock, so that a slow upload does not hold the key.
 	if err := req.admit(); err != nil {
 		return req.reject(err)
 	}
@@ -152,29 +183,39 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	if err := req.planSlot(); err != nil {
 		return req.reject(err)
 	}
-	defer req.release(&out)
+
+	// Wait for the key.
+	defer req.release(&out) // clean-up 7
 	if err := req.acquire(o); err != nil {
 		return req.reject(err)
 	}
 	req.shareTap()
-	defer req.stream.close(&out)
+
+	// Open the log before the wait for a slot, so that a client that reloads finds the request.
+	defer req.stream.close(&out) // clean-up 6
 	if !req.likelyDuplicate() || req.takesSlotFirst() {
 		req.stream.open(req.ctx, run, req.detached)
 	}
-	defer req.releaseSlot()
+
+	// Wait for a slot. The time limits start afterwards.
+	defer req.releaseSlot() // clean-up 5
 	if err := req.takeSlot(); err != nil {
 		return req.reject(err)
 	}
 	req.supervise()
 
-	defer req.awaitQuota()
+	// Claim the record. stream.open and startReserve work in the background, so the log, the
+	// reservation and the claim share one round trip.
+	defer req.awaitQuota() // clean-up 4
 	req.startReserve()
-	defer req.store(&out)
+	defer req.storeRecord(&out) // clean-up 3
 	if out, done := req.claimRecord(); done {
 		return out
 	}
-	defer req.endResponse(&out)
-	req.stream.open(req.ctx, run, req.detached) // for a likely duplicate that has found no record
+
+	// The request is not a duplicate. Complete the stages that were started or postponed.
+	defer req.endResponse(&out) // clean-up 2
+	req.stream.open(req.ctx, run, req.detached)
 	if err := req.reserve(); err != nil {
 		return req.reject(err)
 	}
@@ -187,8 +228,9 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	if err := req.confirmSlot(); err != nil {
 		return req.reject(err)
 	}
+
 	req.w = req.stream.attach(req.detached.or(ctx), req.w)
 	req.closeAtFinalEvent()
-	defer req.releaseSlot() // the next request need not wait for the stores
+	defer req.releaseSlot() // clean-up 1
 	return req.runHandler()
 }

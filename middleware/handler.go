@@ -6,7 +6,6 @@ import (
 	"maps"
 	"net/http"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/modelapi"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/response/transcript"
@@ -15,11 +14,41 @@ import (
 
 // runHandler calls the guarded handler and sets req.cause. A panic continues with its stack.
 func (req *request) runHandler() outcome {
-	encoding := req.client.Header()["Content-Encoding"]
+	encoding := req.client.Header()["Content-Encoding"] // of outer middleware; a denial must restore it
 	req.announce()
-	req.cause = ErrRunFailed // unless the handler returns
-	w, r := req.w, req.r.WithContext(req.handlerContext())
+	req.cause = ErrRunFailed // unless the handler returns; see handlerDidNotReturn
+
+	w, r := req.handlerArguments()
+	req.handled.track(req.r, r)
+	w, sent := respwriter.Track(w)
+	if req.inner != nil {
+		req.inner.header = w.Header()
+	}
+
+	ctx := r.Context()
+	defer req.notePanic(ctx, w, sent)
+	if own, ok := sent.(*respwriter.Writer); ok { // otherwise the adapter discards the error
+		previous := own.DiscardLateError(ctx)
+		defer own.DiscardLateError(previous)
+	}
+	defer req.reportRejectionInStream(ctx, w)
+
+	req.next.ServeHTTP(w, r)
+
+	routerMayRespond := !sent.Written() && respwriter.RouterMayRespond(w)
+	req.cause = endCause(ctx, req.next, routerMayRespond)
+	if out, failed := req.endAfterRejectedCall(ctx, w, sent, encoding); failed {
+		return out
+	}
+	return req.endAfterReturn(w, sent, encoding)
+}
+
+// handlerArguments returns the writer and the request for the handler.
+func (req *request) handlerArguments() (http.ResponseWriter, *http.Request) {
+	r := req.r.WithContext(req.handlerContext())
 	r.Body = req.handlerBody()
+
+	w := req.w
 	if req.claim != nil {
 		w = req.claim.Writer(w)
 	}
@@ -29,38 +58,54 @@ func (req *request) runHandler() outcome {
 	if req.spending != nil {
 		w, r = req.spending.Begin(w, r)
 	}
-	req.preventCompression(r)
-	req.handled.track(req.r, r)
-	w, sent := respwriter.Track(w)
-	if req.inner != nil {
-		req.inner.header = w.Header()
-	}
-	defer req.notePanic(r.Context(), w, sent)
-	ctx := r.Context()
-	if own, ok := sent.(*respwriter.Writer); ok { // otherwise the adapter discards the error
-		previous := own.DiscardLateError(ctx)
-		defer own.DiscardLateError(previous)
-	}
-	defer req.reportRejectionInStream(ctx, w)
-	req.next.ServeHTTP(w, r)
 
-	req.cause = endCause(ctx, req.next, !sent.Written() && respwriter.RouterMayRespond(w))
+	req.preventCompression(r)
+	return w, r
+}
+
+// endAfterRejectedCall reports whether the handler has given up because a quota rejected one of its
+// model calls. If so, it replaces req.cause and returns the outcome.
+func (req *request) endAfterRejectedCall(ctx context.Context, w http.ResponseWriter, sent respwriter.Progress, encoding []string) (out outcome, failed bool) {
+	// If the handler has written nothing, the client gets the quota's denial.
 	if err := respwriter.RejectionFrom(ctx).Err(); err != nil && ctx.Err() == nil && !sent.Written() {
 		req.cause = ErrFailed // like a server error, the denial is not recorded
-		return outcome{ran: true, denial: base.Ptr(req.denialAfterRejection(ctx, err)), encoding: encoding}
+		denial := req.denialAfterRejection(ctx, err)
+		return outcome{ran: true, denial: &denial, encoding: encoding}, true
 	}
-	if err := rejectionToAbort(ctx); err != nil && sent.Status() == http.StatusOK && partial(w, req.r, sent) {
+
+	// An unfinished stream that cannot carry an error event must not look complete.
+	if err := rejectionToAbort(ctx); err != nil && sent.Status() == http.StatusOK && mayBeTruncated(w, req.r, sent) {
 		req.cause = fmt.Errorf("%w: %w", ErrRunFailed, err) // as if the handler had aborted
-		return outcome{ran: true, partial: true, denial: base.Ptr(req.denialFor(err))}
+		denial := req.denialFor(err)
+		return outcome{ran: true, denial: &denial, mustAbort: true}, true
 	}
-	reason, hasReaders := reasonFor(req.cause), req.claim != nil || req.run != nil
-	if reason != "" || (hasReaders && req.cause != nil) {
-		req.keepWhole(w, sent)
+
+	return outcome{}, false
+}
+
+// endAfterReturn decides whether the client keeps the response of a handler that has returned.
+func (req *request) endAfterReturn(w http.ResponseWriter, sent respwriter.Progress, encoding []string) outcome {
+	reason := reasonFor(req.cause)
+	stoppedByGuard := reason != "" // by a lost lease, an interrupt or WithMaxHold
+
+	// A cancelled handler can still have finished its response. After any other cause than the
+	// guard's, such as a disconnect, that matters only to retries and followers.
+	recordedOrShared := req.claim != nil || req.run != nil
+	if stoppedByGuard || (recordedOrShared && req.cause != nil) {
+		req.wholeDespiteCause = req.isWhole(w, sent)
+		if req.wholeDespiteCause {
+			req.deliverWhole(w, sent)
+		}
 	}
-	if reason == "" || req.outerResponds() || req.whole {
-		return outcome{ran: true, bypassed: req.scope.bypassed()}
+
+	leaveResponse := !stoppedByGuard || req.outerResponds() || req.wholeDespiteCause
+	if leaveResponse {
+		return outcome{ran: true, answeredByInner: req.scope.answeredByInner()}
 	}
-	return outcome{ran: true, partial: sent.Written(), denial: base.Ptr(newDenial(reason, 0, req.cause)), encoding: encoding}
+
+	// The client gets the denial, or an aborted response if the handler has already written.
+	denial := newDenial(reason, 0, req.cause)
+	return outcome{ran: true, denial: &denial, mustAbort: sent.Written(), encoding: encoding}
 }
 
 // endResponse settles the quota, which can write the last bytes, and then finishes the log.
@@ -71,13 +116,14 @@ func (req *request) endResponse(out *outcome) {
 
 // announce sets the role header, and counts a handler that runs on the fallback.
 func (req *request) announce() {
-	switch {
-	case req.outer != nil || !req.guard.mayJoin(req.r.Context()):
-	case req.waited:
-		req.guard.setRole(req.client, roleQueued)
-	default:
-		req.guard.setRole(req.client, roleLeader)
+	if req.outer == nil && req.guard.mayJoin(req.r.Context()) {
+		role := roleLeader
+		if req.waited {
+			role = roleQueued
+		}
+		req.guard.setRole(req.client, role)
 	}
+
 	if lease, ok := req.lease.(*fallbackLease); ok {
 		req.guard.fallback.countRun(req.ctx, req.r, lease)
 	}
@@ -91,10 +137,11 @@ func (g *Guard) setRole(w http.ResponseWriter, role string) {
 
 // endCause returns the cause for Claim.End and Spending.Settle after next has returned.
 func endCause(ctx context.Context, next http.Handler, routerMayRespond bool) error {
-	switch adapter, ok := next.(optional.Failer); {
+	adapter, reportsFailure := next.(optional.Failer)
+	switch {
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
-	case unanswered(next) && ok && adapter.Failed():
+	case unanswered(next) && reportsFailure && adapter.Failed():
 		return ErrFailed
 	case unanswered(next), routerMayRespond:
 		return ErrNotShared
@@ -110,11 +157,13 @@ func unanswered(next http.Handler) bool {
 
 // shareTap gives the features that read the response one Tap, through req.ctx.
 func (req *request) shareTap() {
-	if req.entry != nil || req.stream != nil || req.spending != nil || req.run != nil {
-		req.ctx = modelapi.WithTap(req.ctx)
-		if modelapi.IsModelAPI(req.r) {
-			modelapi.TapFrom(req.ctx).ExpectModel()
-		}
+	if !req.buffersResponse() && req.spending == nil {
+		return
+	}
+
+	req.ctx = modelapi.WithTap(req.ctx)
+	if modelapi.IsModelAPI(req.r) {
+		modelapi.TapFrom(req.ctx).ExpectModel()
 	}
 }
 
@@ -150,6 +199,7 @@ func (h *handledRequest) copyTo(original *http.Request) {
 	if r == nil {
 		return
 	}
+
 	if original.Form == nil && r.Form != nil {
 		original.Form = r.Form
 	}
@@ -159,6 +209,7 @@ func (h *handledRequest) copyTo(original *http.Request) {
 	if original.MultipartForm != r.MultipartForm { // net/http removes only the files of its own request
 		original.MultipartForm = r.MultipartForm
 	}
+
 	if original.Pattern != r.Pattern { // set by an inner ServeMux
 		original.Pattern = r.Pattern
 	}

@@ -127,65 +127,139 @@ const maxTry = time.Second
 
 // join follows an equal request, or executes this one as the leader of later ones.
 func (req *request) join() outcome {
-	g, o := req.guard, req.lockOptions()
-	o.Since = req.arrived // keeps the queue position after following another request
-	start, shared := req.arrived, req.featureRequest()
-	if req.outageWait != nil {
-		start = time.Now() // lookUp may have waited for an outage
-	}
-	deadline := start.Add(o.Wait)
-	call := Call{Key: req.key, Work: req.work, TTL: o.WithDefaults().TTL, Until: deadline}
-	call.Joined = func() {
-		g.setRole(req.client, roleJoined)
-		req.stream.unwatch() // A Stop reaches a follower through its leader.
-	}
-	if o.Wait == 0 {
-		call.Until = deadline.Add(maxTry)
-	}
-	call.Detach = req.detachLimit()
-	var out outcome
-	call.Lead = func(w http.ResponseWriter, r *http.Request, run Run) error {
-		attempt := o.WaitUntil(deadline)
-		attempt.Except = run.Except()
-		if len(attempt.Except) > 0 { // WithWait applies behind an equal request
-			attempt.Wait = max(attempt.Wait, o.WaitUntil(start.Add(g.acquire.Wait)).Wait)
-		}
-		if closable, ok := run.(optional.ClosableRun); ok && req.stream != nil && !req.entry.keyed() {
-			closable.CloseWhenRemote()
-		}
-		out = req.execute(r.Context(), w, attempt, run)
-		return req.leadError(r.Context(), out)
-	}
+	j := req.newJoiner()
+	shared := req.featureRequest()
+
 	var tap modelapi.Tap // finds the format for a follower's error event
 	tap.DisableProxyBuffering()
 	client := tap.Wrap(req.client, modelapi.Identify)
-	for {
-		led, err := g.sharer.Share(client, shared, call)
-		denied, _ := base.As[*DeniedError](err)
-		switch {
-		case led && req.lease != nil:
-			if out.denial == nil { // only the Sharer can tell what the leader's client has received
-				out.partial = errors.Is(err, ErrBrokenOff)
-			}
-			return out
-		case led, req.r.Context().Err() != nil:
-		case errors.Is(err, ErrLeaderLost) && !errors.Is(err, ErrBrokenOff):
-			// Take over when the leader's lease expires, without interrupting a newer request.
-			req.waited, o.Interrupt = true, false
-			deadline = time.Now().Add(max(g.acquire.Wait, call.TTL))
-			call.Until = deadline
-			continue
-		case denied != nil && denied.Reason == Busy && time.Now().Before(deadline):
-			continue // the leader's wait has ended, but this request has time left
-		case errors.Is(err, ErrNotStarted) && req.outageWait.AfterContention(req.r.Context()),
-			errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, ErrBrokenOff) && req.outageWait.Again(req.r.Context(), outage.Acquire, err):
-			// An outage delays the leader. Running alone would repeat the leader's work.
-			deadline = time.Now().Add(o.Wait)
-			call.Until = time.Now().Add(max(o.Wait, maxTry))
-			continue
-		}
-		return req.afterFollowing(err, tap.Format())
+
+	call := Call{
+		Key:    req.key,
+		Work:   req.work,
+		TTL:    j.ttl(),
+		Detach: req.detachLimit(),
+		Joined: req.becomeFollower,
+		Lead:   j.lead,
 	}
+	for {
+		call.Until = j.leaderDeadline
+		led, err := req.guard.sharer.Share(client, shared, call)
+		if led && req.lease != nil {
+			return j.afterLeading(err)
+		}
+
+		// Only a follower whose client is still waiting can try again.
+		if led || req.r.Context().Err() != nil {
+			return req.afterFollowing(err, tap.Format())
+		}
+		if again := j.prepareRetry(err); !again {
+			return req.afterFollowing(err, tap.Format())
+		}
+	}
+}
+
+// A joiner holds the state that lasts from one call of Share to the next. In each call, the request
+// can become a leader or a follower.
+type joiner struct {
+	req     *request
+	options lock.Options
+	start   time.Time // start of WithWait
+
+	keyDeadline    time.Time // end of the wait for the key, if the request leads
+	leaderDeadline time.Time // end of the wait for the leader's handler to start, if the request follows
+
+	out outcome // result of the latest call of lead
+}
+
+func (req *request) newJoiner() *joiner {
+	j := &joiner{req: req, options: req.lockOptions(), start: req.arrived}
+	j.options.Since = req.arrived // keeps the queue position after following another request
+	if req.outageWait != nil {
+		j.start = time.Now() // lookUp may have waited for an outage
+	}
+
+	j.keyDeadline = j.start.Add(j.options.Wait)
+	j.leaderDeadline = j.keyDeadline
+	if j.options.Wait == 0 { // The leader still needs time for its one try.
+		j.leaderDeadline = j.keyDeadline.Add(maxTry)
+	}
+	return j
+}
+
+func (j *joiner) ttl() time.Duration { return j.options.WithDefaults().TTL }
+
+// becomeFollower implements Call.Joined.
+func (req *request) becomeFollower() {
+	req.guard.setRole(req.client, roleJoined)
+	req.stream.unwatch() // A Stop reaches a follower through its leader.
+}
+
+// lead implements Call.Lead.
+func (j *joiner) lead(w http.ResponseWriter, r *http.Request, run Run) error {
+	req := j.req
+	o := j.options.WaitUntil(j.keyDeadline)
+	o.Except = run.Except()
+	if len(o.Except) > 0 { // WithWait applies behind an equal request
+		endOfWait := j.start.Add(req.guard.acquire.Wait)
+		o.Wait = max(o.Wait, o.WaitUntil(endOfWait).Wait)
+	}
+
+	if closable, ok := run.(optional.ClosableRun); ok && req.stream != nil && !req.entry.keyed() {
+		closable.CloseWhenRemote()
+	}
+
+	j.out = req.execute(r.Context(), w, o, run)
+	return req.leadError(r.Context(), j.out)
+}
+
+// afterLeading handles the result of Share for a request that has held the lock.
+func (j *joiner) afterLeading(err error) outcome {
+	out := j.out
+	if out.denial == nil { // only the Sharer can tell what the leader's client has received
+		out.mustAbort = errors.Is(err, ErrBrokenOff)
+	}
+	return out
+}
+
+// prepareRetry decides whether a follower calls Share again after err, and sets the deadlines for
+// that call. During an outage, prepareRetry pauses first.
+func (j *joiner) prepareRetry(err error) (again bool) {
+	// The leader's process was lost before the response started. Take over when its lease expires.
+	if errors.Is(err, ErrLeaderLost) && !errors.Is(err, ErrBrokenOff) {
+		j.req.waited = true
+		j.options.Interrupt = false // The next holder can be a newer request.
+		j.keyDeadline = time.Now().Add(max(j.req.guard.acquire.Wait, j.ttl()))
+		j.leaderDeadline = j.keyDeadline
+		return true
+	}
+
+	// The leader's wait for the key has ended, but this request has time left.
+	denied, _ := base.As[*DeniedError](err)
+	if denied != nil && denied.Reason == Busy && time.Now().Before(j.keyDeadline) {
+		return true
+	}
+
+	// An outage delays the leader. Running alone would repeat the leader's work.
+	if paused := j.pauseForOutage(err); paused {
+		j.keyDeadline = time.Now().Add(j.options.Wait)
+		j.leaderDeadline = time.Now().Add(max(j.options.Wait, maxTry))
+		return true
+	}
+
+	return false
+}
+
+// pauseForOutage pauses if an outage can explain err, and WithOutageWait allows another attempt.
+func (j *joiner) pauseForOutage(err error) (paused bool) {
+	ctx := j.req.r.Context()
+	if errors.Is(err, ErrNotStarted) {
+		paused = j.req.outageWait.AfterContention(ctx)
+	}
+	if !paused && errors.Is(err, lock.ErrUnavailable) && !errors.Is(err, ErrBrokenOff) {
+		paused = j.req.outageWait.Again(ctx, outage.Acquire, err)
+	}
+	return paused
 }
 
 // closeAtFinalEvent keeps requests from joining an answer whose end a client may have read,
@@ -203,7 +277,7 @@ func (req *request) leadError(ctx context.Context, out outcome) error {
 		return ErrNotShared
 	case out.denial == nil:
 		return nil
-	case out.partial:
+	case out.mustAbort:
 		return ErrBrokenOff
 	case req.lease == nil && ctx.Err() != nil: // followers with time left will try again
 		return &DeniedError{newDenial(Busy, req.retryAfter(nil), out.denial.Err)}
@@ -216,7 +290,9 @@ func (req *request) leadError(ctx context.Context, out outcome) error {
 
 // afterFollowing handles the result of Share for a request that has not held the lock.
 func (req *request) afterFollowing(err error, format modelapi.Format) outcome {
-	g, ctx := req.guard, req.r.Context()
+	g := req.guard
+	ctx := req.r.Context()
+
 	switch {
 	case err == nil, errors.Is(err, ErrBrokenOff):
 		req.observe(ctx, lock.Joined{Key: req.key, Took: req.elapsed(), Err: err})
@@ -226,16 +302,21 @@ func (req *request) afterFollowing(err error, format modelapi.Format) outcome {
 		} else if err != nil && ctx.Err() != nil && !clientLeft(ctx) {
 			g.writeErrorEvent(req.client, req.view(ctx), format, req.denialFor(context.Cause(ctx)))
 		}
-		return outcome{partial: err != nil}
+		return outcome{mustAbort: err != nil}
+
 	case errors.Is(err, ErrNotShared), errors.Is(err, ErrNotStarted):
 		o := queueBehind(req.lockOptions(), g.acquire.Wait)
 		if errors.Is(err, ErrNotStarted) {
 			o.Wait = 0 // the time is up; one try distinguishes contention from an outage
 		}
-		o.Since, req.waited = req.arrived, true
+		o.Since = req.arrived
+		req.waited = true
 		return req.execute(ctx, req.client, o, nil)
-	case !base.Is[*DeniedError](err) && !errors.Is(err, lock.ErrUnavailable):
-		err = deny(Failed, "", err)
+
+	case base.Is[*DeniedError](err), errors.Is(err, lock.ErrUnavailable):
+		return req.rejectShared(err)
+
+	default:
+		return req.rejectShared(deny(Failed, "", err))
 	}
-	return req.rejectShared(err)
 }

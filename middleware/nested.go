@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 
 	"github.com/reqlock/reqlock/internal/guard"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/internal/stores/pending"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -25,8 +26,30 @@ type scope struct {
 	holdsSlot atomic.Bool // whether the request has a slot of the guard's pool
 
 	// Inner guards can set these fields, possibly from other goroutines.
-	pendingRecord           atomic.Pointer[pending.Signal] // write that must precede the release, or nil
-	innerRan, innerBypassed atomic.Bool                    // whether an inner guard has responded with, or without, its handler
+	pendingRecord atomic.Pointer[pending.Signal] // write that must precede the release, or nil
+	innerRan      atomic.Bool                    // whether an inner guard has run its handler
+	innerAnswered atomic.Bool                    // whether an inner guard has responded without its handler
+}
+
+func (req *request) newScope() *scope {
+	g := req.guard
+	env := guard.Env{
+		Problems:     &g.problems,
+		Responses:    g.responses,
+		Wait:         req.outageWait,
+		ByCaller:     g.caller != nil,
+		RequireRedis: g.fallback == nil && stores.KindOf(g.locks) == stores.Redis,
+	}
+	if req.outer != nil {
+		env.RequireRedis = req.outer.Env.RequireRedis
+	}
+
+	return &scope{
+		Context: guard.Context{Context: req.ctx, Env: env},
+		guard:   g,
+		key:     req.key,
+		shared:  req.run != nil,
+	}
 }
 
 type scopeKey struct{}
@@ -60,7 +83,9 @@ func findScope(ctx context.Context, matches func(*scope) bool) *scope {
 // outerScope returns the scope of an outer guard that has a valid lease on key in the same
 // Locker, or nil. A request that acquired that key again would wait for itself.
 func (g *Guard) outerScope(ctx context.Context, key string) *scope {
-	return findScope(ctx, func(s *scope) bool { return s.sameLock(g, key) && s.lease != nil && s.lease.Context().Err() == nil })
+	return findScope(ctx, func(s *scope) bool {
+		return s.sameLock(g, key) && s.lease != nil && s.lease.Context().Err() == nil
+	})
 }
 
 func (s *scope) sameLock(g *Guard, key string) bool {
@@ -79,17 +104,20 @@ func (req *request) recordedByOuter() bool {
 
 // reportToOuter records in the next outer guard whether the application's handler has run.
 func reportToOuter(ctx context.Context, out outcome) {
-	switch s, ok := ctx.Value(scopeKey{}).(*scope); {
-	case !ok:
-	case out.ran && !out.bypassed:
+	s, ok := ctx.Value(scopeKey{}).(*scope)
+	if !ok {
+		return
+	}
+
+	if out.ran && !out.answeredByInner {
 		s.innerRan.Store(true)
-	default:
-		s.innerBypassed.Store(true)
+	} else {
+		s.innerAnswered.Store(true)
 	}
 }
 
-// bypassed reports whether an inner guard has rejected, joined or replayed the request.
-func (s *scope) bypassed() bool { return s.innerBypassed.Load() && !s.innerRan.Load() }
+// answeredByInner reports whether an inner guard has rejected, joined or replayed the request.
+func (s *scope) answeredByInner() bool { return s.innerAnswered.Load() && !s.innerRan.Load() }
 
 // A denialNote lets an inner guard report that a recorded response is its denial. The status does
 // not show that, because a DenyFunc can write any status.
@@ -120,6 +148,7 @@ func (req *request) noteDenial(out outcome) {
 	if outer == nil || !sameHeader(outer.header, req.client.Header()) {
 		return
 	}
+
 	var cause error
 	switch {
 	case out.denial == nil:
@@ -154,6 +183,11 @@ func inShared(ctx context.Context) bool {
 // chargedByOuter reports whether an outer guard has the same Budget.
 func (g *Guard) chargedByOuter(ctx context.Context) bool {
 	return findScope(ctx, func(s *scope) bool { return same(s.guard.budget, g.budget) }) != nil
+}
+
+// slotHeldByOuter reports whether an outer guard holds a slot of the same pool.
+func (g *Guard) slotHeldByOuter(ctx context.Context) bool {
+	return findScope(ctx, func(s *scope) bool { return s.guard.slots == g.slots && s.holdsSlot.Load() }) != nil
 }
 
 // same is like ==, but returns false for nil and for values that are not comparable.

@@ -30,6 +30,7 @@ func (g *Guard) newDetails(r *http.Request) *telemetry.Details {
 	if !g.customObserver {
 		return nil
 	}
+
 	name := cmp.Or(g.route, ginctx.Route(r))
 	route, ok := g.routes.Load(name)
 	if !ok {
@@ -47,7 +48,10 @@ func (req *request) observe(ctx context.Context, e lock.Event) {
 	if d := req.details; d != nil {
 		d.HoldStart = req.arrived.Add(req.acquired)
 		ctx = telemetry.NewContext(ctx, *d)
-		d.WaitStart, d.Wait = time.Time{}, 0
+
+		// Only one event reports each wait.
+		d.WaitStart = time.Time{}
+		d.Wait = 0
 	}
 	req.guard.observer(ctx, e)
 }
@@ -72,11 +76,15 @@ func endWait(d *telemetry.Details) {
 
 // noteResult records the handler's result for the Released event.
 func (req *request) noteResult(out *outcome) {
-	switch d := req.details; {
-	case d == nil, out.denial != nil:
-	case req.panicked.cancelled != nil: // If the guard has stopped the handler, a denial follows.
-		d.Served = reasonFor(req.panicked.cancelled) == ""
-	default:
-		d.Served, d.Panicked = out.ran, req.cause == ErrRunFailed
+	d := req.details
+	if d == nil || out.denial != nil {
+		return
 	}
+
+	if cause := req.panicked.cancelled; cause != nil {
+		d.Served = reasonFor(cause) == "" // If the guard has stopped the handler, a denial follows.
+		return
+	}
+	d.Served = out.ran
+	d.Panicked = req.handlerDidNotReturn()
 }

@@ -88,6 +88,26 @@ func WithWait(d time.Duration) Option {
 	return base.Option(checked("WithWait", lock.Options{Wait: d}), func(c *config) { c.acquire.Wait = d })
 }
 
+// WithOutageWait lets a request wait for a store that is briefly unavailable, as during a
+// fork or a failover. If the Locker or the store of a feature fails before the handler runs,
+// the request tries again for up to d in total. After that, it is rejected as [Unavailable] or
+// uses [WithFallback]. With the default, 0, that happens after the first failure.
+//
+// d is added to [WithWait]. If an outage has already lasted longer than d, or 10,000 requests
+// of the guard are waiting, new requests do not wait. While a store does not respond, its
+// circuit breaker keeps the attempts inside the process.
+//
+// Leases are not renewed during an outage, so keep d below two thirds of [WithTTL].
+func WithOutageWait(d time.Duration) Option {
+	var err error
+	if d < 0 {
+		err = fmt.Errorf("middleware: WithOutageWait: %v: must not be negative", d)
+	} else if d > 0 && d < time.Millisecond {
+		err = fmt.Errorf("middleware: WithOutageWait: %v is less than a millisecond: is the unit missing?", d)
+	}
+	return base.Option(err, func(c *config) { c.outageWait = d })
+}
+
 // WithMaxQueue sets how many requests of this process can wait for one key. Further
 // requests are rejected immediately as [QueueFull]. The default, 0, means
 // [lock.DefaultMaxQueue]. With [WithInterrupt] or [WithJoin], redislock can count the
@@ -163,7 +183,10 @@ func WithDeny(deny DenyFunc) Option {
 // A Locker has its own observer for its backend and its leases. Both can be the
 // same function.
 func WithObserver(observer lock.Observer) Option {
-	return base.Option(required("WithObserver: the observer", observer), func(c *config) { c.observer, c.customObserver = observer, true })
+	return base.Option(required("WithObserver: the observer", observer), func(c *config) {
+		c.observer = observer
+		c.customObserver = true
+	})
 }
 
 // WithRoute sets the route's name in metrics, spans and [Route]. The default is the

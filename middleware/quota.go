@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
@@ -71,12 +72,16 @@ var estimateByLength = degrade.Problem{
 // planQuota asks the Budget, once per request, what the request will spend. It runs
 // before acquire so that a slow upload does not hold the key.
 func (req *request) planQuota() (err error) {
-	g, r := req.guard, req.r
+	g := req.guard
+	r := req.r
 	if g.budget == nil || req.planned || g.chargedByOuter(r.Context()) {
 		return nil
 	}
-	defer req.restoreBody(req.installBody())
+
+	original := req.installBody()
+	defer req.restoreBody(original)
 	defer req.buffers.DropCopies()
+
 	req.spending, err = g.budget.Plan(r, func() ([]byte, error) {
 		body, err := reqbody.Peek(r, g.bodies.MaxBody())
 		switch {
@@ -89,6 +94,7 @@ func (req *request) planQuota() (err error) {
 		}
 		return body, err
 	})
+
 	req.planned = err == nil
 	if req.planned || base.Is[*DeniedError](err) {
 		return err
@@ -96,16 +102,45 @@ func (req *request) planQuota() (err error) {
 	return denyInput(err, QuotaFailed)
 }
 
+// maxClaimLag is the time by which a holder's claim can follow its reservation; see startReserve.
+const maxClaimLag = 500 * time.Millisecond
+
+// checkQuotaBeforeWait rejects a request whose quota is used up, unless the request is a retry. An
+// earlier attempt may have used the last of the quota, and its retry costs nothing.
+func (req *request) checkQuotaBeforeWait(ctx context.Context, wait time.Duration) error {
+	if req.spending == nil {
+		return nil
+	}
+	denial := req.spending.Look(ctx)
+	if !base.Is[*DeniedError](denial) {
+		return nil
+	}
+
+	isRetry := req.refreshEntry()
+	if !isRetry && req.entry.keyed() {
+		if slept := base.Sleep(ctx, min(wait, maxClaimLag)); slept {
+			isRetry = req.refreshEntry()
+		}
+	}
+	if isRetry {
+		return nil
+	}
+	return denial
+}
+
 // reserve takes the planned amount from the budget.
 func (req *request) reserve() error {
 	if req.spending == nil {
 		return nil
 	}
+
 	event, err := req.awaitReserve()
 	if err == nil {
-		req.reserved, event.Key = true, req.key
+		req.reserved = true
+		event.Key = req.key
 		req.observe(req.ctx, event)
 	}
+
 	switch {
 	case base.Is[*DeniedError](err):
 		return err
@@ -114,6 +149,7 @@ func (req *request) reserve() error {
 	case err == nil:
 		return nil
 	}
+
 	d := req.denialFor(err)
 	if d.Reason == Unavailable {
 		d.Detail = "the quota service is unavailable"
@@ -126,9 +162,10 @@ func (req *request) settle() {
 	if !req.reserved {
 		return
 	}
-	if spending, ok := req.spending.(optional.Waiver); ok && req.scope.bypassed() {
+	if spending, ok := req.spending.(optional.Waiver); ok && req.scope.answeredByInner() {
 		spending.Waive()
 	}
+
 	if spending, ok := req.spending.(overlappingSpending); ok && req.claim != nil {
 		defer req.startSettle() // even if an outer writer panics
 		spending.EndResponse(req.cause)
@@ -165,7 +202,9 @@ func (req *request) startReserve() {
 	if !ok || req.entry == nil || req.likelyDuplicate() {
 		return
 	}
-	ctx, result := req.ctx, make(chan reserveResult, 1)
+
+	ctx := req.ctx // Capturing req would move it to the heap.
+	result := make(chan reserveResult, 1)
 	req.reserving = result
 	go func() {
 		event, err := spending.Reserve(ctx)
@@ -185,7 +224,11 @@ func (req *request) awaitReserve() (lock.Reserved, error) {
 
 // startSettle settles while the guard stores the record.
 func (req *request) startSettle() {
-	spending, ctx, cause := req.spending, context.WithoutCancel(req.ctx), req.cause
+	// Capturing req would move it to the heap.
+	spending := req.spending
+	ctx := context.WithoutCancel(req.ctx)
+	cause := req.cause
+
 	result := make(chan lock.Settled, 1)
 	req.settling = result
 	go func() { result <- spending.Settle(ctx, cause) }()

@@ -19,6 +19,7 @@ func (req *request) denialAfterRejection(ctx context.Context, err error) Denial 
 	if !respwriter.RejectionFrom(ctx).HasCharges() {
 		return d
 	}
+
 	header := make(http.Header)
 	maps.Copy(header, d.Header)
 	header.Set("X-Should-Retry", "false")
@@ -36,12 +37,14 @@ func (req *request) reportRejectionInStream(ctx context.Context, w http.Response
 	if rejection.Err() == nil || ctx.Err() != nil {
 		return
 	}
+
 	tap := modelapi.TapFrom(ctx)
 	stream := tap.Peek()
 	finished := stream.Answered // the answer had ended before the rejection
 	if rejection.Continued() {
 		finished = stream.Complete && !tap.InEvent()
 	}
+
 	if !finished && tap.Format().AcceptsEvents() {
 		if tap.InEvent() { // for example, the text of a late http.Error
 			_, _ = w.Write([]byte("\n\n")) // An error means that the client is gone.

@@ -10,7 +10,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// release undoes acquire.
+// release undoes supervise and acquire.
 func (req *request) release(out *outcome) {
 	req.stalls.stop()
 	if req.limit != nil {
@@ -20,23 +20,30 @@ func (req *request) release(out *outcome) {
 	if req.unwatchRun != nil {
 		req.unwatchRun() // before Release, which cancels the context
 	}
+
 	if req.lease == nil {
 		return
 	}
 	if req.run != nil && req.ctx.Err() != nil {
 		req.run.Stopped() // before Release, for which Guard.Stop waits
 	}
-	ctx, hold := context.WithoutCancel(req.r.Context()), req.elapsed()-req.acquired
+
+	ctx := context.WithoutCancel(req.r.Context()) // A disconnect must not prevent the release.
+	hold := req.elapsed() - req.acquired
 	req.guard.holds.end(req.key, hold)
-	var err error
-	stored := req.scope.pendingRecord.Load()
-	if out.denial != nil && out.denial.Reason == Unavailable && stored == nil {
-		err = releaseInOutage(ctx, req.lease)
-	} else {
-		err = releaseAfterStore(ctx, req.lease, stored)
-	}
+	err := req.releaseLease(ctx, out)
+
 	req.noteResult(out)
 	req.observe(ctx, lock.Released{Key: req.key, Fence: req.lease.Fence(), Hold: hold, Err: err})
+}
+
+// releaseLease frees the key, or returns errReleasePending if that continues in the background.
+func (req *request) releaseLease(ctx context.Context, out *outcome) error {
+	pendingRecord := req.scope.pendingRecord.Load()
+	if out.deniedAs(Unavailable) && pendingRecord == nil {
+		return releaseInOutage(ctx, req.lease)
+	}
+	return releaseAfterStore(ctx, req.lease, pendingRecord)
 }
 
 var errReleasePending = fmt.Errorf("middleware: %w: the key will be released in the background", lock.ErrUnavailable)
@@ -46,6 +53,7 @@ var errReleasePending = fmt.Errorf("middleware: %w: the key will be released in 
 func releaseInOutage(ctx context.Context, lease lock.Lease) error {
 	released := make(chan error, 1)
 	go func() { released <- lease.Release(ctx) }()
+
 	select {
 	case err := <-released:
 		return err
@@ -60,6 +68,7 @@ func releaseAfterStore(ctx context.Context, lease lock.Lease, stored *pending.Si
 	if paired, ok := lease.(*pairedLease); ok && stored != nil {
 		paired.releaseSecondary(ctx) // the fallback must serve the key during the outage
 	}
+
 	later, err := operation.ReleaseAfter(ctx, lease, stored)
 	if later {
 		return errReleasePending

@@ -77,11 +77,13 @@ func (req *request) handlerContext() context.Context {
 	if e := req.entry; e.keyed() { // Claim.End also needs the operation.
 		req.ctx = &operation.Context{Context: req.ctx, ID: records.ID{Key: e.Key, Name: e.Name}, Claimed: req.claim != nil}
 	}
+
 	ctx := req.ctx
 	if req.claim != nil || denialNoteFrom(ctx) != nil {
 		req.inner = new(denialNote)
 		ctx = context.WithValue(ctx, denialNoteKey{}, req.inner)
 	}
+
 	rec, ok := req.guard.recorder.(optional.ContextRecorder[Claim])
 	if !ok || req.recordedByOuter() {
 		return ctx
@@ -157,12 +159,14 @@ func (req *request) lookUp() (out outcome, done bool) {
 	if req.entry == nil {
 		return outcome{}, false
 	}
+
 	err := req.replay()
 	if isReused(err) {
 		if changed := req.identifyWithOtherAccept(); changed {
 			err = req.replay()
 		}
 	}
+
 	switch {
 	case err == nil, errors.Is(err, ErrBrokenOff):
 		return req.replayed(err), true
@@ -171,11 +175,14 @@ func (req *request) lookUp() (out outcome, done bool) {
 		if claimed, ok := base.As[*stores.ClaimedError](err); ok {
 			req.entry.claimFence = claimed.Fence
 		}
+		return outcome{}, false
 	case errors.Is(err, ErrNoRecord):
-	case req.r.Context().Err() != nil, !req.mayRunUnrecorded(err):
+		return outcome{}, false
+	case req.r.Context().Err() == nil && req.mayRunUnrecorded(err):
+		return outcome{}, false
+	default:
 		return req.rejectShared(err), true
 	}
-	return outcome{}, false
 }
 
 // replay calls Recorder.Replay, and waits for the end of an outage.
@@ -204,14 +211,19 @@ func (req *request) mayRunUnrecorded(err error) bool {
 // replayed reports a replay to the observer. err is nil if the client received all of it.
 func (req *request) replayed(err error) outcome {
 	req.observe(req.r.Context(), lock.Replayed{Key: req.key, Took: req.elapsed(), Err: err})
-	return outcome{partial: err != nil}
+	return outcome{mustAbort: err != nil}
 }
 
-// hasRecord reports whether an equal request has claimed or written the record by now.
-func (req *request) hasRecord() bool {
-	if req.entry == nil || req.entry.inProgress() {
-		return req.entry.inProgress()
+// refreshEntry reads the record again and updates entry.claimed, because an equal request can have
+// claimed or written the record since lookUp. If the store fails, a record may exist.
+func (req *request) refreshEntry() (recordMayExist bool) {
+	if req.entry == nil {
+		return false
 	}
+	if req.entry.inProgress() {
+		return true
+	}
+
 	err := req.findRecord()
 	req.entry.claimed = req.entry.Keyed && errors.Is(err, ErrInProgress)
 	return !errors.Is(err, ErrNoRecord)
@@ -247,6 +259,7 @@ func (req *request) claimRecord() (out outcome, done bool) {
 		req.guard.problems.Report(req.ctx, notRecorded, lease.primaryErr)
 		return outcome{}, false
 	}
+
 	err := context.Cause(req.ctx)
 	if err == nil {
 		req.claim, err = req.sendClaim()
@@ -259,23 +272,26 @@ func (req *request) claimRecord() (out outcome, done bool) {
 	if req.claim != nil && req.stream == nil { // acquire has done it for a stream
 		req.surviveDisconnect()
 	}
+
 	switch {
 	case errors.Is(err, ErrReplayed):
 		return req.replayed(nil), true
 	case errors.Is(err, ErrBrokenOff):
 		return req.replayed(err), true
 	case base.Is[*DeniedError](err):
+		return req.reject(err), true
 	case req.ctx.Err() != nil:
-		err = denyCancelled(req.ctx)
+		return req.reject(denyCancelled(req.ctx)), true
 	case errors.Is(err, ErrInProgress):
-		err = deny(InProgress, "", err)
+		return req.reject(deny(InProgress, "", err)), true
 	case err == nil:
 		return outcome{}, false
 	case req.mayRunUnrecorded(err):
 		req.guard.problems.Report(req.ctx, notRecorded, err)
 		return outcome{}, false
+	default:
+		return req.reject(err), true
 	}
-	return req.reject(err), true
 }
 
 func (req *request) sendClaim() (Claim, error) {
@@ -283,19 +299,21 @@ func (req *request) sendClaim() (Claim, error) {
 	return req.guard.recorder.Claim(req.w, req.r.WithContext(req.ctx), req.entry.Entry, fence)
 }
 
-// store replaces the claim with the response, or drops the claim if the handler did not run.
-func (req *request) store(out *outcome) {
+// storeRecord replaces the claim with the response, or drops the claim if the handler did not run.
+func (req *request) storeRecord(out *outcome) {
 	if req.claim == nil {
 		return
 	}
+
 	cause := req.inner.cause()
-	if !req.whole {
+	if !req.wholeDespiteCause {
 		cause = cmp.Or(req.cause, cause)
 	}
 	unsent := req.claim.End(context.WithoutCancel(req.ctx), cause)
 	if unsent {
-		out.partial = true
+		out.mustAbort = true
 	}
+
 	if claim, ok := req.claim.(optional.PendingClaim); ok && req.entry.Keyed {
 		req.holder().pendingRecord.Store(claim.Pending())
 	}
@@ -304,24 +322,45 @@ func (req *request) store(out *outcome) {
 	}
 }
 
-// queuesForClaim reports whether a retry that has found a claim and a busy key must wait for the
-// key. That is the case if the earlier attempt no longer holds the key, for example after a crash.
-// Other requests could otherwise keep the key busy, and the retry would never run.
-func (req *request) queuesForClaim(ctx context.Context) bool {
-	if !req.entry.inProgress() || req.joinable || req.entry.claimFence == 0 || req.guard.acquire.Wait == 0 {
-		return false
-	}
+// mayQueueAsRetry reports whether the request is a retry that has skipped its wait because of a
+// claim, and whether that claim has a fence for locateEarlierAttempt.
+func (req *request) mayQueueAsRetry() bool {
+	skippedWait := req.entry.inProgress() && !req.joinable && req.guard.acquire.Wait != 0
+	return skippedWait && req.entry.claimFence != 0
+}
+
+// An attemptState describes the earlier attempt whose claim a retry has found. A claim outlives
+// its lease if the process crashes, so a busy key does not prove that the attempt is running.
+type attemptState int
+
+const (
+	attemptHoldsKey  attemptState = iota // The retry is rejected as InProgress, without a wait.
+	attemptMayBeGone                     // The retry waits for the key, and a timeout is InProgress.
+	attemptReplaced                      // A later request holds the key. The retry waits, and a timeout is Busy.
+)
+
+// locateEarlierAttempt reads the key's holder from the Locker, and compares that holder with the claim.
+func (req *request) locateEarlierAttempt(ctx context.Context) attemptState {
 	ctx, cancel := lag.WithTimeout(context.WithoutCancel(ctx), maxTry)
 	defer cancel()
-	switch holder, err := stores.Holder(ctx, req.guard.locks, req.key); {
-	case err == nil && holder.Token == "": // the key is between two holders
-		return true
-	case err == nil && holder.Fence != 0:
-		req.entry.claimed = holder.Fence <= req.entry.claimFence
-		return !req.entry.claimed
+
+	holder, err := stores.Holder(ctx, req.guard.locks, req.key)
+	if err == nil {
+		switch {
+		case holder.Token == "": // the key is between two holders
+			return attemptMayBeGone
+		case holder.Fence > req.entry.claimFence:
+			return attemptReplaced
+		case holder.Fence != 0:
+			return attemptHoldsKey
+		}
 	}
+
 	// The holder is unknown. A fence is normally the time of the grant, and no lease expires
-	// within its first TTL. After that, the retry waits although the attempt can still be running.
+	// within its first TTL.
 	granted := time.UnixMicro(int64(req.entry.claimFence))
-	return time.Since(granted) > req.guard.acquire.WithDefaults().TTL
+	if time.Since(granted) > req.guard.acquire.WithDefaults().TTL {
+		return attemptMayBeGone
+	}
+	return attemptHoldsKey
 }

@@ -61,40 +61,52 @@ type request struct {
 	inner *denialNote // nil unless this guard or an outer one records the response
 
 	// planQuota and reserve
-	spending          Spending             // nil if no limit applies
-	reserving         <-chan reserveResult // pending result of startReserve, or nil
-	settling          <-chan lock.Settled  // pending result of startSettle, or nil
-	planned, reserved bool
+	spending  Spending             // nil if no limit applies
+	reserving <-chan reserveResult // pending result of startReserve, or nil
+	settling  <-chan lock.Settled  // pending result of startSettle, or nil
+	planned   bool                 // whether Budget.Plan has succeeded
+	reserved  bool                 // whether the quota must be settled
 
 	// runHandler
-	cause    error // reason why the handler did not complete its response; see Claim.End
-	whole    bool  // whether the response is complete although cause is set
-	panicked handlerPanic
-	handled  handledRequest
+	cause             error // reason why the handler did not complete its response; see Claim.End
+	wholeDespiteCause bool  // whether the response is complete although cause is set
+	panicked          handlerPanic
+	handled           handledRequest
 }
 
 func (g *Guard) newRequest(w http.ResponseWriter, r *http.Request, next http.Handler) request {
 	return request{
-		guard: g, client: w, r: r, next: next, body: r.Body,
-		arrived: time.Now(), details: g.newDetails(r), outageWait: g.outages.NewWait(),
+		guard:      g,
+		client:     w,
+		r:          r,
+		next:       next,
+		body:       r.Body,
+		arrived:    time.Now(),
+		details:    g.newDetails(r),
+		outageWait: g.outages.NewWait(),
 	}
 }
 
 // An outcome describes what respond must still do. The zero value means that the
 // client has received the complete response of another request.
 type outcome struct {
-	ran      bool     // whether the handler ran
-	bypassed bool     // whether the handler reached an inner guard that did not run its own
-	partial  bool     // whether the response has started and must be aborted
-	denial   *Denial  // reason for rejecting the request or stopping its handler, or nil
-	encoding []string // Content-Encoding from before a stopped handler ran
+	ran             bool     // whether the handler ran
+	answeredByInner bool     // whether the handler reached an inner guard that did not run its own
+	mustAbort       bool     // whether the response has started and cannot be completed
+	denial          *Denial  // reason for rejecting the request or stopping its handler, or nil
+	encoding        []string // Content-Encoding from before a stopped handler ran
+}
+
+func (out outcome) deniedAs(reason Reason) bool {
+	return out.denial != nil && out.denial.Reason == reason
 }
 
 // featureRequest returns the request for a feature that is called without a lease.
 func (req *request) featureRequest() *http.Request { return req.r.WithContext(req.featureContext()) }
 
 func (req *request) featureContext() *guard.Context {
-	ctx, g := req.r.Context(), req.guard
+	g := req.guard
+	ctx := req.r.Context()
 	wait := cmp.Or(req.outageWait, guard.From(ctx).Wait)
 	return &guard.Context{Context: ctx, Env: guard.Env{Problems: &g.problems, Responses: g.responses, Wait: wait}}
 }

@@ -23,9 +23,10 @@ func (req *request) respond(out outcome) (ran bool) {
 	ctx := req.r.Context()
 	reportToOuter(ctx, out)
 	req.noteDenial(out)
-	if out.partial {
+	if out.mustAbort {
 		req.removeUploads()
 	}
+
 	switch {
 	case out.denial != nil && !out.ran && clientLeft(ctx):
 		req.observe(ctx, lock.Abandoned{Key: req.key, Wait: req.elapsed()})
@@ -33,7 +34,7 @@ func (req *request) respond(out outcome) (ran bool) {
 		req.client.WriteHeader(statusClientClosedRequest)
 	case out.denial != nil:
 		req.writeDenial(out)
-	case out.partial:
+	case out.mustAbort:
 		req.guard.abortUnsent(req.client, req.r)
 	}
 	return out.ran
@@ -46,23 +47,14 @@ var overloaded = degrade.Problem{
 
 // writeDenial reports the denial of out and writes it, or aborts a response that has started.
 func (req *request) writeDenial(out outcome) {
-	g, ctx, d := req.guard, req.r.Context(), *out.denial
-	switch {
-	case d.Reason == Busy && req.entry.inProgress():
-		d = newDenial(InProgress, d.RetryAfter, d.Err)
-	case d.Reason == Reused && g.fingerprint == nil:
-		d.Err = errors.New("compared headers: " + strings.Join(g.rules(true).Headers(req.r.Header), ", "))
+	g := req.guard
+	ctx := req.r.Context()
+	d := req.refineDenial(*out.denial)
+	req.reportDenial(ctx, d)
+	if out.mustAbort {
+		g.abort(req.client, req.r) // panics
 	}
-	if req.details != nil {
-		req.details.QuotaScope = d.Scope
-	}
-	if errors.Is(d.Err, lag.ErrOverloaded) {
-		g.problems.Report(ctx, overloaded, d.Err)
-	}
-	req.observe(ctx, lock.Denied{Key: req.key, Reason: string(d.Reason), Wait: req.elapsed(), Err: d.Err})
-	if out.partial {
-		g.abort(req.client, req.r)
-	}
+
 	h := req.client.Header()
 	h.Del(RoleHeader)
 	// An encoding that outer middleware has set applies to the denial. The handler's does not.
@@ -72,12 +64,38 @@ func (req *request) writeDenial(out outcome) {
 		h.Del("Content-Encoding")
 	}
 	d.setHeaders(h)
+
 	w, sent := respwriter.Track(req.client)
 	before := sent.Status()
 	g.deny(w, req.view(ctx), d)
-	if !sent.Written() && sent.Status() == before { // gin records a status without writing it
+	wroteNothing := !sent.Written() && sent.Status() == before // gin records a status without writing it
+	if wroteNothing {
 		w.WriteHeader(d.Status)
 	}
+}
+
+// refineDenial makes the denial of a retry more precise.
+func (req *request) refineDenial(d Denial) Denial {
+	g := req.guard
+	switch {
+	case d.Reason == Busy && req.entry.inProgress():
+		d = newDenial(InProgress, d.RetryAfter, d.Err)
+	case d.Reason == Reused && g.fingerprint == nil:
+		compared := g.rules(true).Headers(req.r.Header)
+		d.Err = errors.New("compared headers: " + strings.Join(compared, ", "))
+	}
+	return d
+}
+
+// reportDenial sends d to the observer.
+func (req *request) reportDenial(ctx context.Context, d Denial) {
+	if req.details != nil {
+		req.details.QuotaScope = d.Scope
+	}
+	if errors.Is(d.Err, lag.ErrOverloaded) {
+		req.guard.problems.Report(ctx, overloaded, d.Err)
+	}
+	req.observe(ctx, lock.Denied{Key: req.key, Reason: string(d.Reason), Wait: req.elapsed(), Err: d.Err})
 }
 
 // clientLeft reports whether the client has disconnected. net/http then cancels the
@@ -108,14 +126,11 @@ func (req *request) rejectShared(err error) outcome {
 // denialFor converts the error of any stage to a complete Denial.
 func (req *request) denialFor(err error) Denial {
 	if denied, ok := base.As[*DeniedError](err); ok {
-		d := newDenial(denied.Reason, cmp.Or(denied.RetryAfter, req.retryAfter(nil)), denied.Err)
-		d.Detail, d.Header, d.Scope = cmp.Or(denied.Detail, d.Detail), denied.Header, denied.Scope
-		if d.RetryAfter == maxRetryAfter && d.Header.Get("X-Should-Retry") == "false" {
-			d.RetryAfter = finalRetryAfter
-		}
-		return d
+		return req.completeDenial(denied.Denial)
 	}
-	switch outage, _ := base.As[*lock.UnavailableError](err); {
+
+	outage, _ := base.As[*lock.UnavailableError](err)
+	switch {
 	case errors.Is(err, lock.ErrBusy):
 		return newDenial(Busy, req.retryAfter(err), err)
 	case errors.Is(err, lock.ErrQueueFull):
@@ -123,12 +138,27 @@ func (req *request) denialFor(err error) Denial {
 	case outage != nil:
 		return newDenial(Unavailable, outage.After, err)
 	case errors.Is(err, lock.ErrUnavailable):
+		return newDenial(Unavailable, 0, err)
 	case reasonFor(err) != "": // for example, the lease of an outer guard has ended
 		return newDenial(reasonFor(err), 0, err)
 	case req.r.Context().Err() == context.DeadlineExceeded: // a deadline shorter than WithWait
 		return newDenial(Busy, req.retryAfter(err), err)
+	default:
+		return newDenial(Unavailable, 0, err)
 	}
-	return newDenial(Unavailable, 0, err)
+}
+
+// completeDenial adds the status and the defaults to the denial of a stage or a feature.
+func (req *request) completeDenial(given Denial) Denial {
+	d := newDenial(given.Reason, cmp.Or(given.RetryAfter, req.retryAfter(nil)), given.Err)
+	d.Detail = cmp.Or(given.Detail, d.Detail)
+	d.Header = given.Header
+	d.Scope = given.Scope
+
+	if d.RetryAfter == maxRetryAfter && d.Header.Get("X-Should-Retry") == "false" {
+		d.RetryAfter = finalRetryAfter
+	}
+	return d
 }
 
 // retryAfter estimates when the key will be free, using the queue length in err if

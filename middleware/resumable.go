@@ -74,8 +74,10 @@ func (req *request) identifyStream() error {
 	g := req.guard
 	caller, err := req.derive("caller", g.streamCaller)
 	req.stream = &resumable{
-		Stream: Stream{Key: req.key, Caller: caller, TTL: g.acquire.WithDefaults().TTL},
-		guard:  g, client: req.client, outageWait: req.outageWait,
+		Stream:     Stream{Key: req.key, Caller: caller, TTL: g.acquire.WithDefaults().TTL},
+		guard:      g,
+		client:     req.client,
+		outageWait: req.outageWait,
 	}
 	return err
 }
@@ -145,8 +147,12 @@ func (s *resumable) open(ctx context.Context, run Run, detached *detached) {
 	if s == nil || s.state != streamWaiting {
 		return
 	}
-	s.state, s.ctx, s.opened = streamHolding, ctx, make(chan struct{})
+
+	s.state = streamHolding
+	s.ctx = ctx
+	s.opened = make(chan struct{})
 	s.message.Hold(s.TTL)
+
 	leader, shared := run.(optional.ResumableRun)
 	s.Unblock = func() {
 		respwriter.FailWrites(s.client)
@@ -154,6 +160,7 @@ func (s *resumable) open(ctx context.Context, run Run, detached *detached) {
 			leader.StopPacing()
 		}
 	}
+
 	openLog := func() {
 		log, err := s.guard.resumer.Open(ctx, s.Stream)
 		if err != nil {
@@ -167,6 +174,7 @@ func (s *resumable) open(ctx context.Context, run Run, detached *detached) {
 			detached.extend(log.LastRead)
 		}
 	}
+
 	if stops.Of(s.guard.resumer) == nil { // an application's own Resumer
 		defer close(s.opened)
 		openLog()
@@ -202,10 +210,12 @@ func (s *resumable) checkStop(ctx context.Context, claimed bool) error {
 	if !s.named() {
 		return nil
 	}
+
 	err := s.message.Checked(ctx)
 	if err != nil && claimed { // The store has accepted the claim, so the outage can be short.
 		_, err = outage.Retry(ctx, s.outageWait, outage.ReadLog, func() (any, error) { return nil, s.message.Check(ctx) })
 	}
+
 	switch {
 	case s.stopped():
 		return lock.ErrInterrupted
@@ -243,6 +253,7 @@ func (s *resumable) finish(ctx context.Context, cause error, out *outcome) {
 	if s.state != streamLogging {
 		return
 	}
+
 	failure := streamFailure(ctx, cause, out.denial)
 	if log, ok := s.log.(optional.LogFinisher); ok {
 		s.state = streamFinishing
@@ -250,7 +261,7 @@ func (s *resumable) finish(ctx context.Context, cause error, out *outcome) {
 	} else {
 		s.endLog(failure)
 	}
-	out.partial = out.partial || s.writer.Unsent()
+	out.mustAbort = out.mustAbort || s.writer.Unsent()
 }
 
 // streamFailure returns the error for the readers of a log, or nil if the response is complete.
@@ -273,9 +284,11 @@ func (s *resumable) close(out *outcome) {
 	if s == nil || s.state == streamWaiting {
 		return
 	}
+
 	s.message.End()
 	defer s.message.Wait()
 	<-s.opened
+
 	switch {
 	case s.log == nil, s.state == streamEnded:
 		s.state = streamEnded

@@ -28,7 +28,10 @@ import (
 // also has WithResume.
 func WithResume(r Resumer, caller keyfuncs.Func) Option {
 	err := errors.Join(required("WithResume: the Resumer", r), required("WithResume: the caller function", caller))
-	return base.Option(err, func(c *config) { c.resumer, c.streamCaller = r, caller })
+	return base.Option(err, func(c *config) {
+		c.resumer = r
+		c.streamCaller = caller
+	})
 }
 
 // A Resumer logs event streams and serves them to clients that reconnect. Its methods must be
@@ -98,7 +101,9 @@ func (g *Guard) Resume(w http.ResponseWriter, r *http.Request) {
 
 // resume answers the request from a log.
 func (req *request) resume() outcome {
-	g, ctx := req.guard, req.r.Context()
+	g := req.guard
+	ctx := req.r.Context()
+
 	var err error
 	req.key, err = req.derive("key", g.key)
 	if err != nil {
@@ -107,21 +112,33 @@ func (req *request) resume() outcome {
 	if err := req.identifyStream(); err != nil {
 		return req.reject(err)
 	}
+
 	var tap modelapi.Tap
 	w := tap.Wrap(req.client, modelapi.Identify)
-	streamed, err := g.resumer.Resume(w, req.featureRequest(), req.stream.Stream)
-	for !(streamed && err != nil) && req.outageWait.Again(ctx, outage.ReadLog, err) {
-		streamed, err = g.resumer.Resume(w, req.featureRequest(), req.stream.Stream)
-	}
+	streamed, err := req.sendLog(ctx, w)
+
 	switch {
 	case streamed:
 		req.observe(ctx, lock.Joined{Key: req.key, Took: req.elapsed(), Err: err})
 		if err != nil && !clientLeft(ctx) {
 			g.writeErrorEvent(req.client, req.r, tap.Format(), req.denialFor(err))
 		}
-		return outcome{partial: err != nil}
+		return outcome{mustAbort: err != nil}
 	case err != nil:
 		return req.reject(err)
 	}
 	return outcome{}
+}
+
+// sendLog calls Resumer.Resume, and waits for the end of an outage unless the stream has started.
+func (req *request) sendLog(ctx context.Context, w http.ResponseWriter) (streamed bool, err error) {
+	for {
+		streamed, err = req.guard.resumer.Resume(w, req.featureRequest(), req.stream.Stream)
+		if streamed && err != nil {
+			return streamed, err
+		}
+		if again := req.outageWait.Again(ctx, outage.ReadLog, err); !again {
+			return streamed, err
+		}
+	}
 }

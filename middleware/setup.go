@@ -85,34 +85,54 @@ var (
 
 // checkSetUp warns about options that do not fit each other or the Locker.
 func (g *Guard) checkSetUp() {
-	warnIf := func(wrong bool, p degrade.Problem) {
-		if wrong {
-			g.problems.Report(context.Background(), p, nil)
-		}
+	g.warnIf(g.budgetReplaced, budgetReplaced)
+	g.warnIf(g.recorder != nil && g.locks == lock.Open, noLocks)
+	g.checkPreset()
+	g.checkStores()
+}
+
+func (g *Guard) warnIf(wrong bool, p degrade.Problem) {
+	if wrong {
+		g.problems.Report(context.Background(), p, nil)
 	}
-	warnIf(g.budgetReplaced, budgetReplaced)
-	warnIf(g.recorder != nil && g.locks == lock.Open, noLocks)
-	warnIf(g.preset.PerKey && (g.verifyReplaced || g.caller != nil || g.fingerprint != nil || g.ignoredHeaders != nil || g.grace > 0), eventOptions)
-	if _, own := g.recorder.(optional.PresetRecorder); !own && (g.preset.Configured || g.preset.KeyRequired) {
-		_, keyMissing := g.recorder.Plan(&http.Request{Method: http.MethodPost, URL: new(url.URL), Header: http.Header{}, Body: http.NoBody})
-		warnIf(g.preset.Configured || keyMissing == nil, recorderReplaced)
+}
+
+// checkPreset warns about options that a preset ignores, or that remove one of its protections.
+func (g *Guard) checkPreset() {
+	if g.preset.PerKey { // a webhook
+		customComparison := g.caller != nil || g.fingerprint != nil || g.ignoredHeaders != nil
+		g.warnIf(g.verifyReplaced || customComparison || g.grace > 0, eventOptions)
 	}
+
+	_, fromPreset := g.recorder.(optional.PresetRecorder)
+	if !fromPreset && (g.preset.Configured || g.preset.KeyRequired) {
+		unkeyed := &http.Request{Method: http.MethodPost, URL: new(url.URL), Header: http.Header{}, Body: http.NoBody}
+		_, err := g.recorder.Plan(unkeyed)
+		acceptsUnkeyed := err == nil
+		g.warnIf(g.preset.Configured || acceptsUnkeyed, recorderReplaced)
+	}
+}
+
+// checkStores warns about features that do not cover the same processes as the Locker.
+func (g *Guard) checkStores() {
 	if limited, ok := g.sharer.(degrade.Limited); ok {
-		warnIf(true, limited.Problem())
+		g.problems.Report(context.Background(), limited.Problem(), nil)
 	}
+
 	switch stores.KindOf(g.locks) {
 	case stores.Unknown:
 		return
 	case stores.Memory:
-		warnIf(stores.PlacementOf(g.recorder) == stores.Shared, localLocks)
+		g.warnIf(stores.PlacementOf(g.recorder) == stores.Shared, localLocks)
 	default:
-		warnIf(stores.PlacementOf(g.recorder) == stores.Local, localRecords)
-		warnIf(stores.PlacementOf(g.resumer) == stores.Local, localLogs)
-		warnIf(stores.PlacementOf(g.budget) == stores.Local, localBudget)
-		warnIf(g.slots != nil && g.slots.Fallback == nil, localSlots)
+		g.warnIf(stores.PlacementOf(g.recorder) == stores.Local, localRecords)
+		g.warnIf(stores.PlacementOf(g.resumer) == stores.Local, localLogs)
+		g.warnIf(stores.PlacementOf(g.budget) == stores.Local, localBudget)
+		g.warnIf(g.slots != nil && g.slots.Fallback == nil, localSlots)
 	}
+
 	_, linksProcesses := g.locks.(runs.Linker)
-	warnIf(g.sharer != nil && g.sharer.Across() && !linksProcesses, foreignSharer)
+	g.warnIf(g.sharer != nil && g.sharer.Across() && !linksProcesses, foreignSharer)
 }
 
 // checkServer warns if the guard's first request comes from fasthttp. Fiber's adaptor runs the
@@ -138,16 +158,19 @@ func (g *Guard) checkInner(ctx context.Context, outer *Guard) {
 			ignored = append(ignored, option)
 		}
 	}
+
+	outerCompares := outer.sharer != nil || outer.recorder != nil
 	check("WithJoin", g.sharer != nil && outer.sharer == nil)
 	check("WithReplay", g.recorder != nil && outer.recorder != nil && !same(g.recorder, outer.recorder))
 	check("WithResume", g.mayLog(ctx))
-	check("WithCaller", g.caller != nil && outer.caller == nil && (outer.sharer != nil || outer.recorder != nil))
+	check("WithCaller", g.caller != nil && outer.caller == nil && outerCompares)
 	check("WithInterrupt", g.grace > 0 && outer.grace == 0)
 	check("WithFallback", g.fallback != nil && outer.fallback == nil)
 	check("WithOutageWait", g.outageWait > outer.outageWait)
 	check("WithTTL", g.acquire.TTL != 0 && g.acquire.TTL != outer.acquire.WithDefaults().TTL)
 	check("WithWait", g.acquire.Wait != DefaultWait && g.acquire.Wait != outer.acquire.Wait)
 	check("WithMaxQueue", g.acquire.MaxQueue != 0 && g.acquire.MaxQueue != outer.acquire.WithDefaults().MaxQueue)
+
 	if g != outer && len(ignored) > 0 {
 		g.problems.Report(ctx, innerOptions, errors.New(strings.Join(ignored, ", ")))
 	}

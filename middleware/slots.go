@@ -37,6 +37,7 @@ func WithSlots(p *slots.Pool, tenant keyfuncs.Func) Option {
 		if err := errors.Join(required("WithSlots: the Pool", p), required("WithSlots: the tenant function", tenant)); err != nil {
 			return err
 		}
+
 		pool, wait := slotpool.Open(p)
 		switch {
 		case pool == nil:
@@ -44,7 +45,10 @@ func WithSlots(p *slots.Pool, tenant keyfuncs.Func) Option {
 		case c.slots != nil && c.slots != pool:
 			return errors.New("middleware: WithSlots: a guard has only one pool: use a nested guard for each further pool")
 		}
-		c.slots, c.slotWait, c.tenant = pool, wait, tenant
+
+		c.slots = pool
+		c.slotWait = wait
+		c.tenant = tenant
 		return nil
 	}
 }
@@ -70,20 +74,20 @@ type slotNeed struct {
 
 // planSlot sets req.slot if the request needs a slot.
 func (req *request) planSlot() error {
-	g, r := req.guard, req.r
-	if g.slots == nil || req.slot != nil ||
-		findScope(r.Context(), func(s *scope) bool { return s.guard.slots == g.slots && s.holdsSlot.Load() }) != nil {
+	g := req.guard
+	if g.slots == nil || req.slot != nil || g.slotHeldByOuter(req.r.Context()) {
 		return nil
 	}
+
 	defer req.buffers.DropCopies()
 	tenant, err := req.derive("tenant", g.tenant)
 	if err != nil {
 		return err
 	}
 	req.slot = &slotNeed{request: slotpool.Request{Tenant: tenant, Wait: g.slotWait}}
-	// On HTTP/1, net/http detects a disconnect only after the body has been read. Reading the body
-	// later would let a slow upload hold the key.
-	if r.ProtoMajor == 1 && r.ContentLength > 0 && r.Header["Expect"] == nil {
+
+	// Reading the body later would let a slow upload hold the key.
+	if readingRevealsDisconnect(req.r) {
 		_, _ = req.peekBody(reqbody.SmallBody) // the handler will read the same error
 	}
 	return nil
@@ -96,17 +100,22 @@ func (req *request) takeSlot() error {
 	if need == nil {
 		return nil
 	}
+
 	req.ctx, need.request.Lost = context.WithCancelCause(req.ctx) // the end of the lease also cancels it
 	if !req.takesSlotFirst() {
 		return nil
 	}
+
 	if req.spending != nil && !req.entry.inProgress() {
-		if err := req.spending.Look(req.ctx); base.Is[*DeniedError](err) {
+		err := req.spending.Look(req.ctx)
+		if base.Is[*DeniedError](err) {
 			return err
-		} else if errors.Is(err, lock.ErrUnavailable) {
+		}
+		if errors.Is(err, lock.ErrUnavailable) {
 			return nil
 		}
 	}
+
 	if err := req.waitForSlot(); err != nil {
 		return err
 	}
@@ -140,6 +149,7 @@ func (req *request) takesSlotFirst() bool {
 	if req.entry == nil || req.guard.locks == lock.Open || req.holder().fallback() != nil {
 		return true // claimRecord does not read the record either
 	}
+
 	if !need.lookedUp {
 		err := req.findRecord()
 		need.lookedUp = true
@@ -150,22 +160,33 @@ func (req *request) takesSlotFirst() bool {
 
 // waitForSlot sets the ticket, or returns the denial.
 func (req *request) waitForSlot() (err error) {
-	g, ctx, holder, started := req.guard, req.ctx, req.holder(), time.Now()
-	need, r := req.slot, &req.slot.request
+	g := req.guard
+	ctx := req.ctx
+	holder := req.holder()
+	need := req.slot
+	started := time.Now()
+
+	r := &need.request
 	r.TTL = holder.guard.acquire.WithDefaults().TTL
 	need.ticket, err = outage.Retry(ctx, req.outageWait, outage.Slot, func() (*slotpool.Ticket, error) {
 		attempt := time.Now()
 		ticket, err := g.slots.Acquire(ctx, *r)
-		r.Since, r.Wait = cmp.Or(r.Since, started), r.Wait-time.Since(attempt)
+		// A later attempt keeps the queue position, and gets the rest of the wait.
+		r.Since = cmp.Or(r.Since, started)
+		r.Wait -= time.Since(attempt)
 		return ticket, err
 	})
+
 	hasFallback := g.fallback != nil || holder.guard.fallback != nil
-	if lag.IsOutage(err) && ctx.Err() == nil && hasFallback && g.slots.Fallback != nil {
+	mayCountLocally := hasFallback && g.slots.Fallback != nil
+	if lag.IsOutage(err) && ctx.Err() == nil && mayCountLocally {
 		g.problems.Report(ctx, slotsCountedLocally, err)
 		need.ticket, err = g.slots.Fallback.Acquire(ctx, *r)
 	}
+
 	req.scope.holdsSlot.Store(err == nil)
 	req.observe(ctx, lock.SlotWaited{Key: req.key, Pool: g.slots.Stats.Name, Wait: time.Since(started), Err: err})
+
 	switch {
 	case err == nil:
 		return nil

@@ -50,10 +50,12 @@ func (req *request) watchStalls() {
 	if !watchReads && !watchWrites {
 		return
 	}
+
 	s := &stallWatch{guard: g, w: req.w, r: req.r, started: time.Now(), ctx: req.ctx}
 	if watchReads {
-		s.body.ReadCloser, req.body = req.body, &s.body
+		s.body.ReadCloser = req.body
 		s.body.unread.Store(true)
+		req.body = &s.body
 		if reflect.TypeOf(s.body.ReadCloser) == maxBytesReaderType {
 			req.body = http.MaxBytesReader(nil, req.body, math.MaxInt64)
 		}
@@ -61,15 +63,18 @@ func (req *request) watchStalls() {
 	if watchWrites {
 		req.w, s.writer = respwriter.Monitor(req.w)
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.timer, req.stalls = time.AfterFunc(armDelay, s.arm), s
+	s.timer = time.AfterFunc(armDelay, s.arm)
+	req.stalls = s
 }
 
 // armDelay postpones context.AfterFunc, which allocates more than a timer. Most
 // handlers have read their body or returned by then.
 const armDelay = 20 * time.Millisecond
 
+// arm makes the end of the handler's context call start, if the handler can still stall.
 func (s *stallWatch) arm() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -78,11 +83,15 @@ func (s *stallWatch) arm() {
 	}
 }
 
+// start schedules the first check, after the handler's context has ended.
 func (s *stallWatch) start() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.stopped {
+		return
+	}
+
 	switch {
-	case s.stopped:
 	case reasonFor(context.Cause(s.ctx)) != "":
 		s.timer = time.AfterFunc(0, s.check)
 	case s.guard.maxHold > 0: // A client can cancel the context and still keep its connection open.
@@ -97,6 +106,7 @@ func (s *stallWatch) check() {
 	if s.stopped {
 		return
 	}
+
 	writing := s.writer != nil && s.writer.Writing()
 	blocked := writing || s.body.reading.Load()
 	if blocked && s.wasBlocked {
@@ -109,6 +119,7 @@ func (s *stallWatch) check() {
 			s.warnUnless(respwriter.FailWrites(s.w))
 		}
 	}
+
 	s.wasBlocked = blocked
 	s.timer.Reset(stallInterval)
 }
@@ -127,11 +138,13 @@ func (s *stallWatch) stop() {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.stopped = true
 	s.timer.Stop()
 	if s.disarm != nil {
 		s.disarm()
 	}
+
 	stoppedDuringUpload := s.body.unread.Load() && reasonFor(context.Cause(s.ctx)) != ""
 	if s.r.ProtoMajor == 1 && (s.readsFailed || stoppedDuringUpload) {
 		// Otherwise net/http waits for the rest of the body before it sends the denial.

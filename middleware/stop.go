@@ -37,11 +37,13 @@ import (
 func (g *Guard) Stop(w http.ResponseWriter, r *http.Request) {
 	req := g.newRequest(w, r, nil)
 	defer req.buffers.Close()
+
 	stopped, err := req.stop()
 	if err != nil {
 		req.respond(req.reject(err))
 		return
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Cache-Control", "no-store")
 	_, _ = fmt.Fprintf(w, `{"stopped":%t}`, stopped)
@@ -60,39 +62,57 @@ var (
 )
 
 func (req *request) stop() (stopped bool, err error) {
-	g, ctx := req.guard, req.r.Context()
+	g := req.guard
+	ctx := req.r.Context()
+
 	req.key, err = req.derive("key", g.key)
 	if err != nil {
 		return false, err
 	}
 	name, err := messageName(req.r.URL.RawQuery)
-	switch registry := stops.Of(g.resumer); {
-	case err != nil:
+	if err != nil {
 		return false, deny(BadIdempotencyKey, "the parameter message is invalid: "+err.Error(), err)
-	case g.outerScope(ctx, req.key) != nil: // the holder is this request itself
+	}
+	if g.outerScope(ctx, req.key) != nil { // the holder is this request itself
 		g.problems.Report(ctx, stopGuarded, nil)
 		return false, nil
-	case name == "":
-		// WithOutageWait does not apply, because a repeated interrupt could stop the next holder.
-		stopped, err = g.Interrupt(ctx, req.key)
-		if stopped && g.sharer != nil {
-			g.awaitRelease(ctx, req.key)
-		}
-		return stopped, err
-	case registry == nil:
+	}
+
+	if name == "" {
+		return g.stopHolder(ctx, req.key)
+	}
+	return req.stopMessage(ctx, name)
+}
+
+// stopHolder interrupts the request that holds key. WithOutageWait does not apply, because a
+// repeated interrupt could stop the next holder.
+func (g *Guard) stopHolder(ctx context.Context, key string) (stopped bool, err error) {
+	stopped, err = g.Interrupt(ctx, key)
+	if stopped && g.sharer != nil {
+		g.awaitRelease(ctx, key)
+	}
+	return stopped, err
+}
+
+// stopMessage ends the caller's request whose Idempotency-Key is name.
+func (req *request) stopMessage(ctx context.Context, name string) (stopped bool, err error) {
+	g := req.guard
+	registry := stops.Of(g.resumer)
+	if registry == nil {
 		g.problems.Report(ctx, stopWithoutResume, nil)
 		return false, nil
-	default:
-		if g.sharer != nil && g.recorder == nil {
-			g.problems.Report(ctx, stopWithoutReplay, nil)
-		}
-		if err := req.identifyStream(); err != nil {
-			return false, err
-		}
-		id := stops.NewID(req.key, req.stream.Caller, name)
-		ctx := context.WithoutCancel(ctx) // A page can send its Stop and close.
-		return outage.Retry(ctx, req.outageWait, outage.ReadLog, func() (bool, error) { return registry.Stop(ctx, id) })
 	}
+	if g.sharer != nil && g.recorder == nil {
+		g.problems.Report(ctx, stopWithoutReplay, nil)
+	}
+
+	if err := req.identifyStream(); err != nil {
+		return false, err
+	}
+	id := stops.NewID(req.key, req.stream.Caller, name)
+
+	ctx = context.WithoutCancel(ctx) // A page can send its Stop and close.
+	return outage.Retry(ctx, req.outageWait, outage.ReadLog, func() (bool, error) { return registry.Stop(ctx, id) })
 }
 
 // messageName returns the parameter "message", or "" if there is none. URL.Query would drop a
@@ -116,12 +136,17 @@ func messageName(query string) (string, error) {
 func (g *Guard) awaitRelease(ctx context.Context, key string) {
 	ctx, cancel := lag.WithTimeout(ctx, time.Second)
 	defer cancel()
+
 	read := context.WithoutCancel(ctx) // Other requests can share the read.
 	first, err := stores.Holder(read, g.locks, key)
 	if err != nil || first.Token == "" {
 		return
 	}
-	for pause := time.Millisecond; base.Sleep(ctx, pause); pause = min(2*pause, 25*time.Millisecond) {
+
+	for pause := time.Millisecond; ; pause = min(2*pause, 25*time.Millisecond) {
+		if slept := base.Sleep(ctx, pause); !slept {
+			return
+		}
 		holder, err := stores.Holder(read, g.locks, key)
 		if err != nil || holder.Token != first.Token || holder.Fence != first.Fence {
 			return
@@ -142,10 +167,14 @@ func (req *request) checkEarlyStop() error {
 // preferRecord replaces the rejection of a stopped message if an earlier attempt has finished in
 // the meantime. A Stop does not affect a message that has ended.
 func (req *request) preferRecord(out outcome) outcome {
-	if out.denial != nil && !out.ran && !out.partial && req.stream.stopped() {
-		if recorded, done := req.lookUp(); done && (recorded.denial == nil || recorded.denial.Reason != Unavailable) {
-			return recorded
-		}
+	rejected := out.denial != nil && !out.ran && !out.mustAbort
+	if !rejected || !req.stream.stopped() {
+		return out
 	}
-	return out
+
+	recorded, done := req.lookUp()
+	if !done || recorded.deniedAs(Unavailable) {
+		return out
+	}
+	return recorded
 }

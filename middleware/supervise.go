@@ -17,7 +17,9 @@ func (req *request) supervise() {
 			req.scope.lease = req.limit
 		}
 	}
+
 	req.watchStalls()
+
 	if req.run != nil {
 		req.unwatchRun = context.AfterFunc(req.ctx, req.run.Stopped)
 	}
@@ -38,6 +40,7 @@ func (g *Guard) limitHold(parent context.Context, lease lock.Lease) *limitedLeas
 	ctx, cancel := context.WithTimeoutCause(parent, g.maxHold, lock.ErrMaxHold)
 	l := &limitedLease{Lease: lease, cancel: cancel, reported: make(chan struct{})}
 	l.ctx = lock.NewContext(ctx, l)
+
 	l.report = func() {
 		defer close(l.reported)
 		defer func() { l.panicked = recover() }() // a panic on the timer's goroutine would end the process

@@ -13,15 +13,22 @@ import (
 // req.cause before the handler returned. The result applies to the client, the followers and the
 // record. w is the handler's writer.
 func (req *request) isWhole(w http.ResponseWriter, sent respwriter.Progress) bool {
-	late, isWebhook := lateSuccess(req.next, sent), req.guard.preset.PerKey
+	late := lateSuccess(req.next, sent)
+	isWebhook := req.guard.preset.PerKey
+
 	// Only an adapter can tell a handler's empty 200 from the default of an inner router.
 	_, isAdapter := req.next.(optional.LateResponder[*respwriter.LateSuccess])
-	if isWebhook && !isAdapter && late.Status() == http.StatusOK && sent.Size() == 0 {
-		return false
+	if isWebhook && !isAdapter {
+		mayBeRouterDefault := late.Status() == http.StatusOK && sent.Size() == 0
+		if mayBeRouterDefault {
+			return false
+		}
 	}
-	if sent.Written() && !partial(w, req.r, sent) {
+
+	if sent.Written() && !mayBeTruncated(w, req.r, sent) {
 		return true
 	}
+
 	// After a Stop or an interrupt, a handler often returns a part of its work.
 	if !late.InOnePiece() || errors.Is(req.cause, lock.ErrInterrupted) || unanswered(req.next) {
 		return false
@@ -29,12 +36,8 @@ func (req *request) isWhole(w http.ResponseWriter, sent respwriter.Progress) boo
 	return isWebhook || late.Status() == http.StatusNoContent || late.IsJSONDocument(w.Header())
 }
 
-// keepWhole delivers the response of a handler whose context has ended, if that response is whole.
-func (req *request) keepWhole(w http.ResponseWriter, sent respwriter.Progress) {
-	req.whole = req.isWhole(w, sent)
-	if !req.whole {
-		return
-	}
+// deliverWhole sends a response that isWhole has accepted to the client and the followers.
+func (req *request) deliverWhole(w http.ResponseWriter, sent respwriter.Progress) {
 	if !sent.Written() { // gin has only noted the status.
 		w.WriteHeader(lateSuccess(req.next, sent).Status())
 	}
