@@ -735,6 +735,7 @@ class Answer {
 
   /**
    * read yields the whole events of one connection, and returns how the connection has ended.
+   * After "broken", the caller tries to reconnect. An exception ends the answer.
    * @param {Response} response @returns {AsyncGenerator<Uint8Array, "clean" | "broken">}
    */
   async *#read(response) {
@@ -743,15 +744,19 @@ class Answer {
     const encoder = new TextEncoder();
     try {
       for (;;) {
-        const reconnects = this.#canContinue() || this.#canRestart();
-        const limit = this.#call.kind === "other" ? Infinity : maxSilence;
-        const part = await within(reconnects ? idleTimeout : limit, [reader.read().catch(() => null)], this.#call.signal);
-        if (part === undefined) { // A connection can die without an error, for example when a phone changes its network.
-          if (!reconnects) throw brokenAnswer();
-          this.#backoff = new Backoff(); // The model may also be thinking.
+        const canReconnect = this.#canContinue() || this.#canRestart();
+        const nextPart = reader.read().catch(() => /** @type {const} */ ("read failed"));
+        const part = (await within(this.#silenceLimit(canReconnect), [nextPart], this.#call.signal)) ?? "timed out";
+
+        if (part === "read failed") return "broken";
+        if (part === "timed out") {
+          // A connection can die without an error, for example when a phone changes its network.
+          if (!canReconnect) throw brokenAnswer();
+          this.#backoff = new Backoff(); // Silence uses up no retries, because the model may only be thinking.
+          return "broken";
         }
-        if (!part) return "broken";
         if (part.done) return splitter.insideEvent() ? "broken" : "clean";
+
         for (const event of splitter.split(part.value)) {
           if (field(event, "event") === "error") {
             const error = errorOf(field(event, "data") ?? "", "failed", "the answer failed");
@@ -767,6 +772,16 @@ class Answer {
     } finally {
       reader.cancel().catch(() => {});
     }
+  }
+
+  /**
+   * silenceLimit returns how many milliseconds one read can wait. Without a reconnect, a timeout loses the answer,
+   * so the limit is longer.
+   * @param {boolean} canReconnect
+   */
+  #silenceLimit(canReconnect) {
+    if (canReconnect) return idleTimeout;
+    return this.#call.kind === "other" ? Infinity : maxSilence;
   }
 
   /** accept records the position after an event. @param {string} event */
