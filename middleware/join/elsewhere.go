@@ -51,6 +51,7 @@ func (r *run) elsewhere(ctx context.Context, c middleware.Call, name string) *vi
 	if others.Here(name) {
 		return nil // The local run no longer accepts followers.
 	}
+
 	s := &source{run: r, others: others, key: c.Key, name: name, id: rand.Text() + blocksSuffix}
 	r.setRemote(true) // Two processes must not follow each other.
 	if err := s.connect(guard.From(ctx).Wait); err != nil {
@@ -61,6 +62,7 @@ func (r *run) elsewhere(ctx context.Context, c middleware.Call, name string) *vi
 		}
 		return nil
 	}
+
 	if r.closeWhenRemote {
 		r.close()
 	}
@@ -70,6 +72,7 @@ func (r *run) elsewhere(ctx context.Context, c middleware.Call, name string) *vi
 		r.left(nil)
 		return nil
 	}
+
 	r.transcript.WriteAhead() // The stream does not keep its entries for slow clients.
 	go s.receive()
 	return f
@@ -84,9 +87,14 @@ func (r *run) setRemote(is bool) {
 // connect repeats ask during an outage. A missing reply counts as one, because the other process
 // can be waiting for Redis or working through the backlog of a stall.
 func (s *source) connect(wait *outage.Wait) error {
-	for ctx := s.run.context; ; {
+	ctx := s.run.context
+	for {
 		err := s.ask()
-		if !wait.Again(ctx, outage.Acquire, err) && (err != errNoReply || !wait.Pause(ctx)) {
+		retry := wait.Again(ctx, outage.Acquire, err)
+		if !retry && err == errNoReply {
+			retry = wait.Pause(ctx)
+		}
+		if !retry {
 			return err
 		}
 	}
@@ -98,6 +106,7 @@ func (s *source) ask() error {
 	if err := s.say(ctx, verbFollow); err != nil {
 		return err
 	}
+
 	entries, err := s.others.Stream(s.key, s.id).Read(ctx, 0, max(answerWithin, min(s.others.Timeout(), s.run.ttl)))
 	switch {
 	case err != nil:
@@ -105,12 +114,16 @@ func (s *source) ask() error {
 	case len(entries) == 0:
 		return errNoReply
 	}
+
 	answer := frames.Frame(entries[0].Data)
 	var h hello
 	if answer.Kind() != frames.Hello || answer.Decode(&h) != nil || h.Silence <= 0 {
 		return errNotHere
 	}
-	s.stream, s.silence, s.heard = s.others.Stream(s.key, h.Stream), h.Silence, time.Now()
+
+	s.stream = s.others.Stream(s.key, h.Stream)
+	s.silence = h.Silence
+	s.heard = time.Now()
 	return nil
 }
 
@@ -124,6 +137,7 @@ func (s *source) receive() {
 	ctx, done := context.WithCancel(s.run.context)
 	defer done()
 	go s.stay(ctx)
+
 	for {
 		for _, e := range entries {
 			s.number++
@@ -137,6 +151,7 @@ func (s *source) receive() {
 			}
 			s.heard = time.Now() // after take, which stalled clients can block
 		}
+
 		if ctx.Err() != nil {
 			s.run.transcript.Break(context.Cause(ctx))
 			return
@@ -146,6 +161,7 @@ func (s *source) receive() {
 			guard.Reporter(ctx).ReportInBackground(leaderUnreachable, middleware.ErrLeaderLost)
 			return
 		}
+
 		var err error
 		wait := min(maxBlock, s.silence/10, max(time.Millisecond, time.Until(s.heard.Add(s.silence))))
 		entries, err = s.stream.Read(ctx, s.number, wait)
@@ -213,7 +229,8 @@ func (s *source) takeBlock(f frames.Frame) error {
 		return err
 	}
 	return s.cursor.Each(block, func(p []byte, flush bool) error {
-		if _, _ = s.run.transcript.Write(p); flush {
+		_, _ = s.run.transcript.Write(p)
+		if flush {
 			s.run.transcript.Flush()
 		}
 		return nil
@@ -270,12 +287,14 @@ func (s *Sharer) Receive(message runs.Message, work string) bool {
 	verb, from, key := parse(message.Text)
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	m := mirrorOf(s.mirrors[message.Run], from)
 	switch {
 	case verb == verbStay && m != nil:
 		m.followers[from] = time.Now()
 	case verb == verbFollow:
-		if m = s.mirrorFor(from, work, message.Run, key); m == nil {
+		m = s.mirrorFor(from, work, message.Run, key)
+		if m == nil {
 			return false
 		}
 		m.followers[from] = time.Now()
@@ -285,6 +304,7 @@ func (s *Sharer) Receive(message runs.Message, work string) bool {
 	default:
 		return false
 	}
+
 	m.recount()
 	return true
 }

@@ -74,23 +74,29 @@ func mirrorOf(mirrors []*mirror, follower string) (m *mirror) {
 // the run cannot be followed. That includes a run that follows another process, so no cycle can
 // form. The caller holds the mutex.
 func (s *Sharer) mirrorFor(follower, work, name, key string) *mirror {
-	r, compress := s.runs[work], strings.HasSuffix(follower, blocksSuffix)
+	r := s.runs[work]
 	if r == nil || r.remote {
 		return nil
 	}
+
+	compress := strings.HasSuffix(follower, blocksSuffix)
 	for _, m := range s.mirrors[name] {
-		switch _, repeated := m.followers[follower]; {
-		case m.run != r:
+		if m.run != r {
 			return nil
-		case repeated, !m.late && m.compress == compress:
+		}
+		_, alreadyFollows := m.followers[follower]
+		canReadFromStart := !m.late && m.compress == compress
+		if alreadyFollows || canReadFromStart {
 			return m
 		}
 	}
+
 	reader, err := r.transcript.Reader(func(error) {})
 	if err != nil {
 		go s.reportTooLarge(r.context) // An observer can block.
 		return nil
 	}
+
 	m := &mirror{
 		run: r, name: name, streamName: rand.Text(), compress: compress, reader: reader,
 		followers: make(map[string]time.Time), window: window{limit: s.kept, ttl: r.ttl},
@@ -142,20 +148,24 @@ func (m *mirror) publish(untrack func()) {
 	defer untrack()
 	defer m.reader.Close()
 	defer m.stopJoining(nil)
+
 	err := frames.Publisher{Reader: m.reader, Heartbeat: min(m.ttl/10, time.Second), Append: m.appendWhileUseful, Compress: m.compress}.Run(m.joinable)
 	var trailer http.Header
 	if err == io.EOF {
-		trailer, err = m.reader.Trailer(), nil
+		trailer = m.reader.Trailer()
+		err = nil
 		if m.cut.Load() {
 			err = context.Cause(m.context)
 		}
 	}
+
 	if err == transcript.ErrBehind {
 		m.of.reportTooLarge(m.context)
 	}
 	if err != errAppendFailed {
 		_ = m.append(frames.Last(err, trailer))
 	}
+
 	m.of.mu.Lock()
 	defer m.of.mu.Unlock()
 	clear(m.followers)
@@ -186,13 +196,19 @@ func (m *mirror) append(batch ...frames.Frame) error {
 		m.late = true
 		m.of.mu.Unlock()
 	}
+
 	for deadline := time.Now().Add(m.ttl); time.Now().Before(deadline); {
 		err := m.stream.Append(context.Background(), entries, oldest, max(2*m.ttl, keepEnded))
 		switch {
 		case err == nil:
 			m.pruneFollowers()
 			return nil
-		case errors.Is(err, runs.ErrClosed), m.closeIfUnfollowed():
+		case errors.Is(err, runs.ErrClosed):
+			return errAppendFailed
+		}
+
+		closed := m.closeIfUnfollowed()
+		if closed {
 			return errAppendFailed
 		}
 		base.Sleep(context.Background(), retryPause)
@@ -233,16 +249,21 @@ func (w *window) add(batch []frames.Frame) (entries []runs.Entry, oldest uint64)
 	now := time.Now()
 	for _, f := range batch {
 		e := windowEntry{int64(f.PlainSize()), int64(len(f)), now}
-		w.kept, w.plain, w.stored = append(w.kept, e), w.plain+e.plain, w.stored+e.stored
+		w.kept = append(w.kept, e)
+		w.plain += e.plain
+		w.stored += e.stored
 		w.newest++
 		entries = append(entries, runs.Entry{Number: w.newest, Data: string(f)})
 	}
+
 	for w.plain > w.limit.Bytes && len(w.kept) > len(batch) {
 		e := w.kept[0]
 		if w.limit.Elastic && w.stored <= blocks.MaxStored && now.Sub(e.added) < w.ttl {
 			break
 		}
-		w.kept, w.plain, w.stored = w.kept[1:], w.plain-e.plain, w.stored-e.stored
+		w.kept = w.kept[1:]
+		w.plain -= e.plain
+		w.stored -= e.stored
 	}
 	return entries, w.newest - uint64(len(w.kept)) + 1
 }

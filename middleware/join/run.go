@@ -242,7 +242,8 @@ func (v *viewer) same(err error) (run string, ok bool) {
 
 // record calls lead and copies its response to the transcript.
 func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.ResponseWriter, *http.Request, middleware.Run) error) (err error) {
-	run, ctx := v.run, r.Context()
+	run := v.run
+	ctx := r.Context()
 	defer v.leaveWithContext()()
 	defer context.AfterFunc(ctx, func() {
 		if cause := context.Cause(ctx); clientLeft(cause) {
@@ -251,6 +252,7 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 			run.stop(cause)
 		}
 	})()
+
 	recorder, record := transcript.NewRecorder(w, transcript.Recording{
 		Transcript: run.transcript,
 		Reader:     v.reader,
@@ -261,6 +263,7 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 		Refused:    run.refuse,
 	})
 	recorder.Request = r
+
 	cause := middleware.ErrRunFailed // unless lead returns
 	defer func() {
 		if _, ok := v.same(err); ok {
@@ -276,9 +279,11 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 			err = fmt.Errorf("%w: %w", middleware.ErrBrokenOff, unsent)
 		}
 	}()
+
 	err = lead(record, r.WithContext(run.context), run)
 	run.cut.Store(run.context.Err() != nil && !run.whole)
-	if cause = err; errors.Is(err, middleware.ErrNotShared) {
+	cause = err
+	if errors.Is(err, middleware.ErrNotShared) {
 		guard.Report(ctx, responseHidden, nil)
 	}
 	return err
@@ -316,6 +321,7 @@ func (v *viewer) follow(w http.ResponseWriter, c middleware.Call) error {
 		_ = http.NewResponseController(w).SetWriteDeadline(at) // Not every writer has deadlines.
 		return nil
 	})
+
 	head, err := v.head(c)
 	switch {
 	case errors.Is(err, transcript.ErrBehind): // Nothing was sent yet.
@@ -323,9 +329,11 @@ func (v *viewer) follow(w http.ResponseWriter, c middleware.Call) error {
 	case err != nil:
 		return err
 	}
+
 	c.Joined()
 	head.Header.Apply(w.Header())
 	w.WriteHeader(head.Status)
+
 	err = transcript.Send(v.ctx, w, v.reader)
 	if err == nil && v.run.cut.Load() { // A stopped handler may have written only a part.
 		err = context.Cause(v.run.context)
