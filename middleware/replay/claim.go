@@ -53,19 +53,25 @@ func (c *claim) Writer(w http.ResponseWriter) http.ResponseWriter {
 
 // mayRecord reports whether a response that the handler is still writing can become a record.
 func (c *claim) mayRecord(copied *transcript.Copy) bool {
-	status, limit := copied.Head.Status, c.of.maxResponse
+	status := copied.Head.Status
+	limit := c.of.maxResponse
 	unstorable := !c.of.hasStorable && !Storable(Response{Status: status})
 	tooLong := int64(copied.Length) > limit.Bytes && (!limit.Elastic || copied.Length > blocks.MaxBody)
 	// With an Idempotency-Key, the end of such a response still decides what a retry gets.
 	if !c.entry.Keyed && (unstorable || tooLong || c.tooPrivate(copied)) {
 		return false
 	}
-	if c.r.Context().Err() == nil || copied.Length >= 0 || transcript.Bodiless(c.r.Method, status) {
+
+	cancelled := c.r.Context().Err() != nil
+	hasContentLength := copied.Length >= 0
+	if !cancelled || hasContentLength || transcript.Bodiless(c.r.Method, status) {
 		return true
 	}
+
 	// The guard treats no other response of a cancelled handler as whole. It also accepts a
 	// Content-Type that the handler has set after the status.
-	return copied.Late && status/100 == 2 && (isEvent(c.entry) || respwriter.DeclaresJSON(c.tee.Header()))
+	lateSuccess := copied.Late && status/100 == 2
+	return lateSuccess && (isEvent(c.entry) || respwriter.DeclaresJSON(c.tee.Header()))
 }
 
 // End implements [middleware.Claim].
@@ -74,11 +80,13 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 		c.Drop(ctx)
 		return false
 	}
+
 	copied := c.tee.Finish()
 	defer func() {
 		copied.Body = blocks.Buffer{} // A stalled client can keep the request in memory.
 		c.memory.Set(0)
 	}()
+
 	r := c.tombstone(middleware.OutcomeUnknown) // unless the hooks return
 	defer func() {
 		if r != nil {
@@ -87,6 +95,7 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 			c.Drop(ctx)
 		}
 	}()
+
 	r = c.outcome(ctx, copied, cause)
 	return copied.Unsent
 }
@@ -95,19 +104,21 @@ func (c *claim) End(ctx context.Context, cause error) (unsent bool) {
 func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause error) *record {
 	answer := c.describe(copied.Header, c.bodyForHooks(&copied.Body))
 	saved := c.savedStatus.Load()
-	unsaved := c.of.transactional && c.entry.Keyed && saved == nil && answer.Status/100 == 2 && !isRead(c.r.Method)
+	succeeded := answer.Status/100 == 2
+
+	mustSave := c.of.transactional && c.entry.Keyed && !isRead(c.r.Method)
+	unsaved := mustSave && succeeded && saved == nil
 	if unsaved && c.r.Context().Err() != nil { // The cancellation may have ended the transaction.
 		return nil
 	}
 	if unsaved && cause == nil {
 		guard.Report(ctx, notSaved, nil)
 	}
+
 	switch {
 	case !c.Repeatable && operation.From(ctx).Unknown(): // The store keeps a committed record.
 		return c.tombstone(middleware.OutcomeUnknown)
-	// A success or the saved status is true only after a commit. Another rejection comes from a
-	// later round of the handler, and the store refuses it if an earlier round has committed.
-	case c.of.transactional && saved != nil && (answer.Status < 400 || answer.Status == *saved):
+	case c.of.transactional && dependsOnCommit(answer.Status, saved):
 		return nil // After a commit, the record is written and Drop leaves it alone.
 	case errors.Is(cause, middleware.ErrFailed):
 		return nil
@@ -116,8 +127,10 @@ func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause erro
 		return c.tombstone(middleware.OutcomeUnknown)
 	case cause != nil, copied.Short(c.r.Method):
 		return c.tombstone(middleware.CutShort)
-	case !c.of.storable(answer), isEvent(c.entry) && !c.of.hasStorable && answer.Status/100 != 2:
+	case !c.of.storable(answer):
 		return nil
+	case isEvent(c.entry) && !c.of.hasStorable && !succeeded:
+		return nil // The next delivery of the webhook must run the handler.
 	case c.tooPrivate(copied):
 		guard.Report(ctx, privateResponse, nil)
 		return nil
@@ -127,10 +140,20 @@ func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause erro
 	case !c.complete(ctx, answer):
 		return c.tombstone(middleware.CutShort)
 	}
+
 	return &record{work: c.entry.Work, state: kept, response: response{
 		status: copied.Head.Status, header: storedHeader(copied.Head.Header), length: copied.Length,
 		body: copied.Body.Blocks(), trailer: storedTrailer(copied.Trailer),
 	}}
+}
+
+// dependsOnCommit reports whether a response is true only if the handler's transaction has committed.
+// saved is the status that the handler has passed to Save, or nil.
+//
+// A rejection with another status comes from a later round of the handler. It can be recorded,
+// because the store refuses it if an earlier round has committed.
+func dependsOnCommit(status int, saved *int) bool {
+	return saved != nil && (status < 400 || status == *saved)
 }
 
 // tooPrivate reports whether the header of a response forbids its record.
@@ -156,7 +179,8 @@ func (c *claim) result(r *record, copied *transcript.Copy) operation.Result {
 	}
 	result := operation.Result{Data: c.encode(r)}
 	if legacyID, ok := c.of.legacyID(c.entry); ok && !isPrivate(copied) {
-		result.CopyID, result.CopyData = legacyID, r.withLegacyWork(legacyID.Name).encode()
+		result.CopyID = legacyID
+		result.CopyData = r.withLegacyWork(legacyID.Name).encode()
 	}
 	return result
 }

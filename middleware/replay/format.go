@@ -106,9 +106,11 @@ func decode(data string) (*record, error) {
 	case version < firstVersion:
 		return nil, errFormat
 	}
+
 	rec := &record{state: state(d.byte()), work: d.text()}
 	switch rec.state {
 	case claimed:
+		// A claim has no further fields.
 	case tombstone:
 		rec.reason = d.text()
 	case kept:
@@ -116,6 +118,7 @@ func decode(data string) (*record, error) {
 	default:
 		d.fail()
 	}
+
 	if d.rest != "" {
 		d.fail()
 	}
@@ -128,9 +131,13 @@ func decode(data string) (*record, error) {
 func (rec *response) decode(d *decoder, version byte) {
 	rec.status = d.number(999)
 	rec.length = d.number(math.MaxInt) - 1
-	set, added, deleted := d.header(), d.header(), d.texts()
+
+	set := d.header()
+	added := d.header()
+	deleted := d.texts()
 	rec.header = transcript.ChangesOf(set, added, deleted)
 	rec.trailer = d.header()
+
 	if version == firstVersion {
 		rec.body = d.singleBlock()
 	} else {
@@ -177,7 +184,10 @@ type decoder struct {
 	err  error
 }
 
-func (d *decoder) fail() { d.rest, d.err = "", errFormat }
+func (d *decoder) fail() {
+	d.rest = ""
+	d.err = errFormat
+}
 
 func (d *decoder) byte() byte {
 	if len(d.rest) == 0 {
@@ -229,7 +239,8 @@ func (d *decoder) header() (h http.Header) {
 			h = make(http.Header)
 		}
 		name := d.text()
-		if h[name] = d.texts(); d.err != nil {
+		h[name] = d.texts()
+		if d.err != nil {
 			return nil
 		}
 	}
@@ -279,15 +290,20 @@ func (b body) encode(e *encoder) {
 		}
 		return
 	}
-	block, coding, flushes := b.joined().Compress(), byte(plain), 0
+
+	block := b.joined().Compress()
+	coding := byte(plain)
 	if block.Compressed() {
 		coding = compressed
 	}
+
+	flushes := 0
 	for _, digit := range block.Flushes {
 		if digit < 0x80 { // the last byte of a uvarint
 			flushes++
 		}
 	}
+
 	e.number(flushes)
 	*e = append(append(*e, block.Flushes...), coding)
 	e.number(block.Size)
@@ -302,7 +318,9 @@ func (d *decoder) singleBlock() body {
 		d.number(blocks.MaxBody)
 	}
 	flushes = flushes[:len(flushes)-len(d.rest)]
-	coding, size := d.byte(), d.number(blocks.MaxBody)
+
+	coding := d.byte()
+	size := d.number(blocks.MaxBody)
 	block, err := blocks.FromFields(size, d.rest, flushes)
 	d.rest = ""
 	if err != nil || coding > compressed || block.Compressed() != (coding == compressed) {
@@ -316,11 +334,13 @@ func (d *decoder) blockList() (b body) {
 	size := 0
 	for range d.count() {
 		block, rest, err := blocks.Parse(d.rest)
-		if size += block.Size; err != nil || size > blocks.MaxBody {
+		size += block.Size
+		if err != nil || size > blocks.MaxBody {
 			d.fail()
 			return nil
 		}
-		b, d.rest = append(b, block), rest
+		b = append(b, block)
+		d.rest = rest
 	}
 	return b
 }

@@ -34,7 +34,8 @@ func (rec record) withLegacyWork(legacy string) *record {
 		return &rec
 	}
 	if rec.state == claimed {
-		rec.state, rec.reason = tombstone, workTag+rec.work
+		rec.state = tombstone
+		rec.reason = workTag + rec.work
 	} else {
 		set, added, deleted := rec.header.Parts()
 		rec.header = transcript.ChangesOf(set, added, append(slices.Clip(deleted), workTag+rec.work))

@@ -153,7 +153,10 @@ func WithRepeatable() Option {
 // receives a warning. A 4xx response is also recorded if it follows a rolled-back Save of another
 // status.
 func WithTransactions() Option {
-	return base.Option(nil, func(c *config) { c.transactional, c.repeatable = true, true })
+	return base.Option(nil, func(c *config) {
+		c.transactional = true
+		c.repeatable = true
+	})
 }
 
 // WithStorable sets the function that decides whether a response is recorded. If f returns false,
@@ -163,7 +166,11 @@ func WithTransactions() Option {
 // large to record, f receives no body.
 func WithStorable(f func(Response) bool) Option {
 	err := base.ErrorIf(f == nil, "WithStorable: the function is nil")
-	return base.Option(err, func(c *config) { c.storable, c.hasStorable, c.hasHooks = f, true, true })
+	return base.Option(err, func(c *config) {
+		c.storable = f
+		c.hasStorable = true
+		c.hasHooks = true
+	})
 }
 
 // Storable is the default for [WithStorable]. It reports true for the statuses 200 to 499, except
@@ -187,5 +194,8 @@ func Storable(r Response) bool {
 // or if its handler was stopped and the guard cannot tell that the response is whole.
 func WithComplete(f func(Response) bool) Option {
 	err := base.ErrorIf(f == nil, "WithComplete: the function is nil")
-	return base.Option(err, func(c *config) { c.complete, c.hasHooks = f, true })
+	return base.Option(err, func(c *config) {
+		c.complete = f
+		c.hasHooks = true
+	})
 }

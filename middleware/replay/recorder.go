@@ -55,10 +55,12 @@ var (
 // share a store, whose size the first call sets with [WithMemory].
 func For(l lock.Locker, keep time.Duration, opts ...Option) (*Recorder, error) {
 	c, optionErr := newConfig(keep, opts)
+
 	set, err := stores.Open(l)
 	kind := stores.KindOf(l)
 	switch {
 	case err != nil:
+		// Without the Locker's stores, there is nothing more to check.
 	case c.transactional && kind != stores.PostgreSQL:
 		err = stores.Missing(l, "WithTransactions", "pglock.New")
 	case kind == stores.Memory:
@@ -69,6 +71,7 @@ func For(l lock.Locker, keep time.Duration, opts ...Option) (*Recorder, error) {
 	if err := errors.Join(optionErr, err); err != nil {
 		return nil, fmt.Errorf("replay: For: %w", err)
 	}
+
 	if kind == stores.Memory {
 		set.Records = stores.InMemory(l, memrecords.New(c.entries, c.bytes, recordEvicted))
 	}
@@ -221,14 +224,17 @@ func (rec *Recorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.
 	if err := rec.replayLegacy(w, r, e); !errors.Is(err, middleware.ErrNoRecord) {
 		return nil, cmp.Or(err, middleware.ErrReplayed)
 	}
+
 	c := &claim{of: rec, entry: e, r: r, tap: modelapi.TapFrom(r.Context())}
 	c.Claim = operation.Claim{Ledger: rec.ledger, ID: id(e), Fence: fence, Keep: rec.keep, Repeatable: rec.repeatable}
 	if !e.Keyed {
-		c.Keep, c.Repeatable = rec.unkeyed, true
+		c.Keep = rec.unkeyed
+		c.Repeatable = true
 	}
 	c.Immediate = rec.transactional || !e.Keyed
 	c.Repeatable = c.Repeatable || isEvent(e)
 	c.memory.Pool = guard.ResponsePool(r.Context())
+
 	found, err := c.Take(r.Context(), c.encode(&record{work: e.Work, state: claimed}))
 	if err != nil {
 		return nil, err
@@ -236,6 +242,7 @@ func (rec *Recorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.
 	if found == nil {
 		return c, nil
 	}
+
 	switch err := rec.answer(w, r, e, found); {
 	case err == nil:
 		return nil, middleware.ErrReplayed

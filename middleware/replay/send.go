@@ -55,6 +55,7 @@ func (rec *response) sendBody(w http.ResponseWriter) error {
 		}
 		return nil
 	}
+
 	var cursor blocks.Cursor
 	for _, block := range rec.body {
 		if err := cursor.Each(block, send); err != nil {
