@@ -81,7 +81,8 @@ func cutNumbers(data string, numbers ...*uint64) (rest string, ok bool) {
 		return "", false
 	}
 	for _, n := range numbers {
-		*n, data = binary.BigEndian.Uint64([]byte(data[:8])), data[8:]
+		*n = binary.BigEndian.Uint64([]byte(data[:8]))
+		data = data[8:]
 	}
 	return data, true
 }
@@ -112,6 +113,7 @@ func (r *reader) readSegment(ctx context.Context, emit func(sse.Event)) error {
 			return nil
 		}
 	}
+
 	r.end = r.decodeSegment(a.fetched[0], emit)
 	a.fetched = a.fetched[1:]
 	if !r.inArchive() {
@@ -126,12 +128,14 @@ func (r *reader) decodeSegment(data string, emit func(sse.Event)) error {
 	if err != nil {
 		return err
 	}
+
 	if s.start.Position < r.from {
 		r.skipTo(s.start)
 	}
 	if r.offset < s.start.Offset || r.offset >= s.end.Offset {
 		return errLost
 	}
+
 	a := &r.archive
 	a.position = s.end.Position
 	a.cursor.Reset()
@@ -144,6 +148,8 @@ func (r *reader) decodeSegment(data string, emit func(sse.Event)) error {
 // skipTo moves the reader forward to m, unless it has already passed m.
 func (r *reader) skipTo(m runs.Mark) {
 	if m.Offset > r.offset {
-		r.position, r.offset, r.splitter = m.Position, m.Offset, sse.Splitter{}
+		r.position = m.Position
+		r.offset = m.Offset
+		r.splitter = sse.Splitter{}
 	}
 }

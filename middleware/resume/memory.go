@@ -41,40 +41,51 @@ func newMemory(limit int64) *memory {
 func (m *memory) Append(_ context.Context, id runs.LogID, u runs.Update) (read bool, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if u.Open {
-		m.logs[id], m.latest[id.Owner] = &memoryLog{id: id}, id.Run
+		m.logs[id] = &memoryLog{id: id}
+		m.latest[id.Owner] = id.Run
 		m.charge(m.logs[id], logOverhead+len(id.Key))
 	}
 	log := m.logs[id]
 	if log == nil {
 		return false, runs.ErrGap
 	}
+
 	if u.After == log.removed+uint64(len(log.entries)) {
 		m.apply(log, u)
 	}
-	if m.evict(); m.free < 0 && len(u.Entries) > 0 {
+	m.evict()
+	if m.free < 0 && len(u.Entries) > 0 {
 		m.remove(log)
 		return false, runs.ErrFull
 	}
+
 	if u.Running == 0 && log.expires.IsZero() {
 		log.expires = time.Now().Add(u.Keep)
 		m.ended.PushBack(log)
 	}
-	read, log.read = log.read, false
+
+	read = log.read
+	log.read = false
 	return read, nil
 }
 
 func (m *memory) apply(log *memoryLog, u runs.Update) {
 	for _, s := range u.Archive {
-		log.archive, log.marks = append(log.archive, s.Data), append(log.marks, s.End)
+		log.archive = append(log.archive, s.Data)
+		log.marks = append(log.marks, s.End)
 		m.charge(log, entryOverhead+len(s.Data))
 	}
+
 	if len(u.Archive) > 0 {
 		for _, entry := range log.entries {
 			m.charge(log, -entryOverhead-len(entry))
 		}
-		log.entries, log.removed = nil, u.After
+		log.entries = nil
+		log.removed = u.After
 	}
+
 	for _, entry := range u.Entries {
 		log.entries = append(log.entries, entry)
 		m.charge(log, entryOverhead+len(entry))
@@ -108,7 +119,9 @@ func (m *memory) page(id runs.LogID, unread func(*memoryLog) []string) runs.Page
 		return runs.Page{}
 	}
 	log.read = true
-	rest, n := unread(log), 0
+
+	rest := unread(log)
+	n := 0
 	for size := 0; n < len(rest) && size < runs.PageSize; n++ {
 		size += len(rest[n])
 	}

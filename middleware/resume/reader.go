@@ -53,6 +53,7 @@ func (r *reader) read(ctx context.Context, emit func(sse.Event)) (err error) {
 	if r.inArchive() {
 		return r.readSegment(ctx, emit)
 	}
+
 	if len(r.page.Entries) == 0 {
 		r.page, err = r.fetch(ctx, func() (runs.Page, error) { return r.store.Read(ctx, r.id, r.entries) })
 		if err != nil {
@@ -62,12 +63,15 @@ func (r *reader) read(ctx context.Context, emit func(sse.Event)) (err error) {
 			r.active = time.Now()
 		}
 	}
+
 	for len(r.page.Entries) > 0 && r.end == nil && !r.inArchive() {
 		r.entries++
 		r.end = r.decode(frames.Frame(r.page.Entries[0]), emit)
 		r.page.Entries = r.page.Entries[1:]
 	}
-	r.running, r.caughtUp = r.page.Running, !r.page.More && !r.inArchive()
+
+	r.running = r.page.Running
+	r.caughtUp = !r.page.More && !r.inArchive()
 	if r.end == nil && r.caughtUp && !r.running {
 		r.end = errLost
 	}
@@ -81,26 +85,39 @@ func (r *reader) fetch(ctx context.Context, read func() (runs.Page, error)) (run
 	if r.caughtUp {
 		pause = min(max(batchInterval, time.Since(r.active)/4), maxPollInterval)
 	}
-	for start := time.Now(); base.Sleep(ctx, pause); pause = retryPause {
+
+	start := time.Now()
+	for {
+		if !base.Sleep(ctx, pause) {
+			return runs.Page{}, context.Cause(ctx)
+		}
 		page, err := read()
-		if err == nil || r.active.IsZero() || errors.Is(err, runs.ErrClosed) || time.Since(start) > r.ttl {
+		if err == nil {
+			return page, nil
+		}
+
+		isFirstRead := r.active.IsZero()
+		if isFirstRead || errors.Is(err, runs.ErrClosed) || time.Since(start) > r.ttl {
 			return page, err
 		}
+		pause = retryPause
 	}
-	return runs.Page{}, context.Cause(ctx)
 }
 
 // decode handles one frame and returns the value for r.end.
 func (r *reader) decode(f frames.Frame, emit func(sse.Event)) error {
 	if c, ok := parseCheckpoint(string(f)); ok {
-		r.entries, r.archive.end = c.number, c.archived
+		r.entries = c.number
+		r.archive.end = c.archived
 		if c.archived.Position < r.from {
 			r.skipTo(c.archived)
 		}
-		if f = c.head; r.head != nil {
+		if r.head != nil {
 			return nil
 		}
+		f = c.head // The checkpoint has replaced the entry with the head.
 	}
+
 	switch f.Kind() {
 	case frames.Head:
 		r.head = new(transcript.Head)
@@ -155,21 +172,33 @@ func (l *Log) locate(ctx context.Context, s middleware.Stream, lastID string) (e
 
 // findOwnID searches a log for an ID that the handler has set.
 func findOwnID(ctx context.Context, r *reader, wanted string) (eventID, error) {
-	found, matches, hasOwnIDs := eventID{run: r.id.Run}, 0, false
+	found := eventID{run: r.id.Run}
+	matches := 0
+	hasOwnIDs := false
 	compare := func(e sse.Event) {
 		id, hasID := e.Field("id")
 		if _, generated := parseID(string(id)); hasID && !generated {
 			hasOwnIDs = true
 		}
 		if string(id) == wanted {
-			found.position, matches = r.position, matches+1
+			found.position = r.position
+			matches++
 		}
 	}
-	for start := time.Now(); r.end == nil && (!r.caughtUp || (matches == 0 && time.Since(start) < maxLag)); {
+
+	start := time.Now()
+	for r.end == nil {
+		if r.caughtUp {
+			mayStillAppear := matches == 0 && time.Since(start) < maxLag
+			if !mayStillAppear {
+				break
+			}
+		}
 		if err := r.read(ctx, compare); err != nil {
 			return eventID{}, err
 		}
 	}
+
 	switch {
 	case matches == 1:
 		return found, nil
@@ -191,6 +220,7 @@ func (l *Log) Resume(w http.ResponseWriter, r *http.Request, s middleware.Stream
 		guard.Report(r.Context(), readerRejected, nil)
 		return false, errNoMemory
 	}
+
 	lastID := r.Header.Get(lastEventID)
 	from, err := l.locate(r.Context(), s, lastID)
 	if err == nil && from.run != "" {
@@ -200,6 +230,7 @@ func (l *Log) Resume(w http.ResponseWriter, r *http.Request, s middleware.Stream
 		err = resp.copy(r.Context())
 		streamed = resp.started
 	}
+
 	if err == nil && !streamed {
 		w.Header().Set("Cache-Control", "no-store")
 		w.WriteHeader(http.StatusNoContent)
@@ -227,6 +258,7 @@ func (resp *response) copy(ctx context.Context) error {
 	log := resp.log
 	resp.setDeadline(time.Time{})
 	defer func() { resp.setDeadline(time.Now().Add(writeTimeout)) }() // for an error event
+
 	switch err := log.read(ctx, resp.collect); {
 	case err != nil:
 		return err
@@ -235,6 +267,7 @@ func (resp *response) copy(ctx context.Context) error {
 	case !log.running && log.entries == 0:
 		return errGone
 	}
+
 	for log.end == nil {
 		if resp.hasEvents || (log.caughtUp && log.head != nil) {
 			if err := resp.send(); err != nil || resp.headOnly {
@@ -291,12 +324,14 @@ func (resp *response) send() error {
 	} else if len(resp.unsent) == 0 {
 		return nil
 	}
+
 	resp.setDeadline(time.Now().Add(writeTimeout))
 	resp.memory.Set(int64(cap(resp.unsent) + cap(resp.log.splitter.Pending())))
 	if _, err := resp.w.Write(resp.unsent); err != nil {
 		return err
 	}
 	resp.unsent = nil // The first page can be much larger than the later ones.
+
 	if err := http.NewResponseController(resp.w).Flush(); err != nil && !errors.Is(err, http.ErrNotSupported) {
 		return err
 	}
