@@ -91,10 +91,12 @@ func (b budget) serveUsage(w http.ResponseWriter, r *http.Request) {
 		chatapi.WriteError(w, chatapi.BadRequest("The request does not name exactly one valid user."))
 		return
 	}
+
 	report := usageReport{Prices: make(map[string]modelPrice)}
 	for model, price := range b.money.prices {
 		report.Prices[model] = modelPrice(price)
 	}
+
 	if n := b.limits.tokensPerMonth; n > 0 {
 		report.Tokens, err = b.usage(r.Context(), user, quota.Tokens(n, quota.PerMonth(nil)), true)
 	}
@@ -106,6 +108,7 @@ func (b budget) serveUsage(w http.ResponseWriter, r *http.Request) {
 		chatapi.WriteError(w, &chatapi.Error{Status: http.StatusServiceUnavailable, Message: "The quota service is unavailable.", Code: "unavailable"})
 		return
 	}
+
 	chatapi.WriteJSON(w, http.StatusOK, report)
 }
 

@@ -97,6 +97,7 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 		locker: lockerQueue, fallback: fallbackNone,
 		modelDelay: 150 * time.Millisecond, policy: policyWait, wait: 3 * time.Second, replay: 10 * time.Minute,
 	}
+
 	var redisAddr, upstream, apiKey string
 	flags := flag.NewFlagSet("chatserver", flag.ContinueOnError)
 	flags.SetOutput(io.Discard)
@@ -126,6 +127,7 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	if err := flags.Parse(args); err != nil {
 		return config{}, err
 	}
+
 	var errs []error
 	if flags.NArg() > 0 {
 		errs = append(errs, fmt.Errorf("unexpected argument %q", flags.Arg(0)))
@@ -156,6 +158,7 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 		c.wait = defaultDemoWait
 	}
 	errs = append(errs, checkReplay(c.replay, c.replayPrompts))
+
 	if given["redis"] {
 		c.redis, err = parseRedis(redisAddr)
 		errs = append(errs, err)
@@ -168,6 +171,7 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	} else if given["api-key"] {
 		errs = append(errs, errors.New("-api-key requires -upstream"))
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		return config{}, err
 	}
@@ -283,12 +287,19 @@ func parseUpstream(s string) (*url.URL, error) {
 	switch {
 	case err == nil && u.User != nil:
 		return nil, errors.New("-upstream: must not contain credentials: use -api-key")
-	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "", u.RawQuery != "" || u.Fragment != "":
+	case err != nil || !isBaseURL(u):
 		return nil, errors.New("-upstream: must be an http or https URL without a query, such as https://api.openai.com/v1")
 	case strings.HasSuffix(u.Path, "/chat/completions"):
 		return nil, errors.New("-upstream: must be the base URL: remove /chat/completions")
 	}
 	return u, nil
+}
+
+// isBaseURL reports whether u is an HTTP URL to which a path can be appended.
+func isBaseURL(u *url.URL) bool {
+	isHTTP := u.Scheme == "http" || u.Scheme == "https"
+	endsWithPath := u.RawQuery == "" && u.Fragment == ""
+	return isHTTP && u.Host != "" && endsWithPath
 }
 
 // parseAPIKey returns the first non-empty key, without the spaces and quotes that

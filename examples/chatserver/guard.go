@@ -60,7 +60,8 @@ var pathKey = keyfuncs.Join(userKey, keyfuncs.PathValue("session"))
 
 // newMetrics returns an observer that counts and logs events, and the handler of /metrics.
 func newMetrics() (lock.Observer, http.Handler) {
-	m, registry := metrics.New(), prometheus.NewRegistry()
+	m := metrics.New()
+	registry := prometheus.NewRegistry()
 	registry.MustRegister(m)
 	return m.Observer(nil), promhttp.HandlerFor(registry, promhttp.HandlerOpts{})
 }
@@ -108,6 +109,7 @@ func newGuards(locks lock.Locker, c config, observe lock.Observer) (g guards, er
 		return guards{}, err
 	}
 	opts = append(opts, middleware.WithQuota(g.budget.Budget))
+
 	streams, err := resume.For(locks)
 	if err != nil {
 		return guards{}, err
@@ -115,6 +117,7 @@ func newGuards(locks lock.Locker, c config, observe lock.Observer) (g guards, er
 	if g.plain, err = middleware.NewGuard(locks, sessionKey, opts...); err != nil {
 		return guards{}, err
 	}
+
 	// A named Stop needs WithResume. These clients have not asked to resume, so their events get
 	// no IDs, and only -replay keeps their answers running for long after a disconnect.
 	unnumbered, err := resume.For(locks, resume.WithoutEventIDs(), resume.WithDetach(time.Second))
@@ -124,6 +127,7 @@ func newGuards(locks lock.Locker, c config, observe lock.Observer) (g guards, er
 	if g.keyed, err = middleware.NewGuard(locks, sessionKey, append(opts, middleware.WithResume(unnumbered, userKey))...); err != nil {
 		return guards{}, err
 	}
+
 	opts = append(opts,
 		middleware.WithResume(streams, userKey),
 		middleware.WithIgnoredHeaders(chatapi.ResumableHeader)) // Equal messages from two tabs have different IDs.
@@ -152,6 +156,7 @@ func guardOptions(locks lock.Locker, c config, observe lock.Observer) ([]middlew
 			middleware.OpenAIErrors(w, r, d)
 		}),
 	}
+
 	switch c.policy {
 	case policyWait:
 		opts = append(opts, middleware.WithWait(c.wait))
@@ -160,12 +165,14 @@ func guardOptions(locks lock.Locker, c config, observe lock.Observer) ([]middlew
 	case policyInterrupt:
 		opts = append(opts, middleware.WithInterrupt(c.wait))
 	}
+
 	switch c.fallback {
 	case fallbackLocal:
 		opts = append(opts, middleware.WithFallback(memlock.New()))
 	case fallbackOpen:
 		opts = append(opts, middleware.WithFallback(lock.Open))
 	}
+
 	if c.slots > 0 {
 		pool, err := slots.New(locks, slots.Config{Name: "upstream", Size: c.slots})
 		if err != nil {
@@ -173,6 +180,7 @@ func guardOptions(locks lock.Locker, c config, observe lock.Observer) ([]middlew
 		}
 		opts = append(opts, middleware.WithSlots(pool, userKey))
 	}
+
 	if c.replay > 0 {
 		var replayOpts []replay.Option
 		if c.replayPrompts {

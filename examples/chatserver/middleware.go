@@ -22,11 +22,14 @@ func logRequest(c *gin.Context) {
 	start := time.Now()
 	var reason middleware.Reason
 	c.Request = c.Request.WithContext(context.WithValue(c.Request.Context(), reasonKey{}, &reason))
+
 	defer func() {
 		r := c.Request
-		if r.URL.Path == "/healthz" || r.URL.Path == "/metrics" || r.URL.Path == "/v1/usage" || r.URL.Path == page.StatusPath {
+		switch r.URL.Path {
+		case "/healthz", "/metrics", "/v1/usage", page.StatusPath:
 			return // Polling would flood the log.
 		}
+
 		attrs := []any{"method", r.Method, "path", fmt.Sprintf("%.256s", r.URL.Path), "status", c.Writer.Status(), "took", time.Since(start).Round(time.Millisecond)}
 		if role := c.Writer.Header().Get(middleware.RoleHeader); role != "" {
 			attrs = append(attrs, "role", role)
@@ -74,6 +77,7 @@ func recoverPanic(c *gin.Context) {
 		if p == nil {
 			return
 		}
+
 		if p != http.ErrAbortHandler {
 			slog.Error("panic", "value", p, "stack", string(debug.Stack()))
 			if !c.Writer.Written() {
@@ -82,6 +86,7 @@ func recoverPanic(c *gin.Context) {
 				return
 			}
 		}
+
 		if browser && chatapi.IsStream(c.Writer.Header()) { // The lock is already released.
 			select {
 			case <-time.After(browserAbortDelay):

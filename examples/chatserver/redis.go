@@ -52,6 +52,7 @@ func awaitRedis(ctx context.Context, c config) error {
 		case first:
 			slog.Info("waiting for Redis", "addr", c.redis.Addr, "err", err, "timeout", c.redisWait)
 		}
+
 		select {
 		case <-time.After(pingInterval):
 		case <-ctx.Done():
@@ -68,9 +69,12 @@ func temporary(err error) bool {
 
 // ping makes one attempt on a new connection.
 func ping(ctx context.Context, o redis.Options) error {
-	o.MaxRetries, o.DialerRetries, o.ContextTimeoutEnabled = -1, 1, true
+	o.MaxRetries = -1
+	o.DialerRetries = 1
+	o.ContextTimeoutEnabled = true
 	client := redis.NewClient(&o)
 	defer client.Close()
+
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
 	err := client.Ping(ctx).Err()

@@ -57,12 +57,8 @@ func newRouter(b backend, g guards, demo *page.Page, metrics, inspector http.Han
 func validate(b backend) gin.HandlerFunc {
 	return func(c *gin.Context) {
 		body, apiErr := chatapi.ReadBody(c.Writer, c.Request)
-		switch {
-		case apiErr != nil:
-		case !json.Valid(body) || bytes.TrimSpace(body)[0] != '{':
-			apiErr = chatapi.BadRequest("The request body is not a valid JSON object.")
-		default:
-			apiErr = b.Validate(body)
+		if apiErr == nil {
+			apiErr = checkBody(b, body)
 		}
 		if apiErr != nil {
 			chatapi.WriteError(c.Writer, apiErr)
@@ -73,13 +69,23 @@ func validate(b backend) gin.HandlerFunc {
 	}
 }
 
+func checkBody(b backend, body []byte) *chatapi.Error {
+	if !json.Valid(body) || bytes.TrimSpace(body)[0] != '{' {
+		return chatapi.BadRequest("The request body is not a valid JSON object.")
+	}
+	return b.Validate(body)
+}
+
 // streamedKey names the gin value that is true if the client asks for a stream.
 const streamedKey = "streamed"
 
 // guardMessage selects the guard of a chat request. An answer that is not streamed
 // cannot be resumed, so it must not continue without its client.
 func guardMessage(g guards) gin.HandlerFunc {
-	plain, keyed, resumable := ginlock.Wrap(g.plain), ginlock.Wrap(g.keyed), ginlock.Wrap(g.resumable)
+	plain := ginlock.Wrap(g.plain)
+	keyed := ginlock.Wrap(g.keyed)
+	resumable := ginlock.Wrap(g.resumable)
+
 	return func(c *gin.Context) {
 		switch {
 		case c.GetBool(streamedKey) && (g.resumeAll || c.GetHeader(chatapi.ResumableHeader) != ""):

@@ -57,8 +57,10 @@ func readText(w http.ResponseWriter, r *http.Request, memory *meter) ([]byte, *E
 	if err != nil {
 		return nil, readError(err, "The request body is incomplete.")
 	}
+
 	switch encoding := strings.ToLower(strings.Join(r.Header.Values("Content-Encoding"), ", ")); encoding {
 	case "", "identity":
+		// The body is not compressed.
 	case "gzip", "x-gzip":
 		if body, err = gunzip(body, memory); err != nil {
 			return nil, readError(err, "The request body is not valid gzip.")
@@ -67,6 +69,7 @@ func readText(w http.ResponseWriter, r *http.Request, memory *meter) ([]byte, *E
 	default:
 		return nil, BadRequest(fmt.Sprintf("Content-Encoding %.40q is not supported. Use gzip or no compression.", encoding))
 	}
+
 	// encoding/json would silently replace invalid bytes. JSON starts with an
 	// ASCII character, so an early zero byte reveals a wide encoding.
 	switch {
@@ -79,7 +82,8 @@ func readText(w http.ResponseWriter, r *http.Request, memory *meter) ([]byte, *E
 
 	// The guard compares only bodies of known length, so chunked requests need this too.
 	// MultiReader frees this copy when the guard has read it.
-	r.Body, r.ContentLength = io.NopCloser(io.MultiReader(bytes.NewReader(body))), int64(len(body))
+	r.Body = io.NopCloser(io.MultiReader(bytes.NewReader(body)))
+	r.ContentLength = int64(len(body))
 	return body, nil
 }
 

@@ -58,6 +58,7 @@ func parseChatRequest(body []byte) (*chatRequest, *chatapi.Error) {
 	invalid := func(param, message string) (*chatRequest, *chatapi.Error) {
 		return nil, &chatapi.Error{Status: http.StatusBadRequest, Message: message, Param: param}
 	}
+
 	var req chatRequest
 	if err := json.Unmarshal(body, &req); err != nil {
 		param := ""
@@ -67,6 +68,7 @@ func parseChatRequest(body []byte) (*chatRequest, *chatapi.Error) {
 		}
 		return invalid(param, "A field of the request has the wrong type.")
 	}
+
 	limit := req.maxTokens()
 	switch {
 	case req.Model == "":
@@ -78,6 +80,7 @@ func parseChatRequest(body []byte) (*chatRequest, *chatapi.Error) {
 	case limit != nil && *limit < 1:
 		return invalid("max_completion_tokens", "The token limit must be at least 1.")
 	}
+
 	for i, m := range req.Messages {
 		if !slices.Contains(roles, m.Role) {
 			return invalid(fmt.Sprintf("messages[%d].role", i), fmt.Sprintf("The role %.40q is not one of: %s.", m.Role, strings.Join(roles, ", ")))

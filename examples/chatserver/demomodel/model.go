@@ -34,6 +34,7 @@ func (m Model) Complete(w http.ResponseWriter, r *http.Request, body []byte) {
 		chatapi.WriteError(w, apiErr)
 		return
 	}
+
 	// The bearer token also identifies a user, but it is a secret.
 	name := cmp.Or(r.Header.Get(chatapi.UserHeader), req.User, "anonymous")
 	a := answer{
@@ -42,10 +43,12 @@ func (m Model) Complete(w http.ResponseWriter, r *http.Request, body []byte) {
 		finishReason: "stop",
 	}
 	if limit := req.maxTokens(); limit != nil && *limit < len(a.tokens) {
-		a.tokens, a.finishReason = a.tokens[:*limit], "length"
+		a.tokens = a.tokens[:*limit]
+		a.finishReason = "length"
 	}
 	prompt := countWords(req.Messages)
 	a.usage = usage{Prompt: prompt, Completion: len(a.tokens), Total: prompt + len(a.tokens)}
+
 	if req.Stream {
 		m.stream(w, r, a, req.StreamOptions.IncludeUsage)
 	} else {
@@ -65,8 +68,10 @@ func (m Model) respond(w http.ResponseWriter, r *http.Request, a answer) {
 		chatapi.WriteCancelled(w, r)
 		return
 	}
+
 	c := a.completion
-	c.Object, c.Usage = "chat.completion", ptr(&a.usage)
+	c.Object = "chat.completion"
+	c.Usage = ptr(&a.usage)
 	c.Choices = []choice{{Message: &delta{Role: "assistant", Content: ptr(strings.Join(a.tokens, ""))}, FinishReason: &a.finishReason}}
 	chatapi.WriteJSON(w, http.StatusOK, c)
 }
@@ -82,6 +87,7 @@ func (m Model) stream(w http.ResponseWriter, r *http.Request, a answer, includeU
 		chunk.Choices = []choice{{Delta: &d, FinishReason: finishReason}}
 		events.Send(chunk)
 	}
+
 	send(delta{Role: "assistant", Content: ptr("")}, nil)
 	for _, token := range a.tokens {
 		if !sleep(r.Context(), m.Delay) {
@@ -90,8 +96,10 @@ func (m Model) stream(w http.ResponseWriter, r *http.Request, a answer, includeU
 		send(delta{Content: &token}, nil)
 	}
 	send(delta{}, &a.finishReason)
+
 	if includeUsage {
-		chunk.Choices, chunk.Usage = []choice{}, ptr(&a.usage)
+		chunk.Choices = []choice{}
+		chunk.Usage = ptr(&a.usage)
 		events.Send(chunk)
 	}
 	events.Done()

@@ -43,12 +43,14 @@ func words(s string, n int) []string {
 			space = false
 		}
 	}
+
 	if len(starts) == 0 {
 		if s == "" {
 			return nil
 		}
 		return []string{s}
 	}
+
 	n = min(n, len(starts))
 	pieces := make([]string, 0, n)
 	for i := range n {

@@ -46,6 +46,7 @@ func (p *Page) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Referrer-Policy", "no-referrer")
 	h.Set("Cache-Control", "no-cache")
+
 	switch name := r.URL.Path; {
 	case name == "/":
 		h.Set("Content-Type", "text/html; charset=utf-8")

@@ -14,7 +14,8 @@ func (p *Page) Observe(e lock.Event) {
 	defer p.mu.Unlock()
 	switch e := e.(type) {
 	case lock.BackendFailed:
-		if p.failed++; p.failed == 1 {
+		p.failed++
+		if p.failed == 1 {
 			p.failedSince = time.Now()
 		}
 	case lock.BackendRecovered:

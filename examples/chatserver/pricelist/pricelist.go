@@ -36,6 +36,7 @@ func Read(path string) (map[string]quota.Price, error) {
 		return nil, err
 	}
 	defer f.Close()
+
 	data, err := io.ReadAll(io.LimitReader(f, maxSize+1))
 	if err != nil {
 		return nil, err
@@ -43,6 +44,7 @@ func Read(path string) (map[string]quota.Price, error) {
 	if len(data) > maxSize {
 		return nil, errors.New("the file is larger than 1 MiB")
 	}
+
 	t := table{prices: make(map[string]quota.Price)}
 	text := strings.NewReplacer("\r\n", "\n", "\r", "\n", "\uFEFF", "", "\u200B", "").Replace(decode(data))
 	for i, line := range strings.Split(text, "\n") {
@@ -100,8 +102,10 @@ func (t *table) split(line string) ([]string, error) {
 	if t.separator == 0 {
 		return strings.Fields(line), nil
 	}
+
 	r := csv.NewReader(strings.NewReader(strings.TrimRight(line, " ")))
-	r.Comma, r.TrimLeadingSpace = t.separator, t.separator != '\t'
+	r.Comma = t.separator
+	r.TrimLeadingSpace = t.separator != '\t'
 	cells, err := r.Read()
 	if err != nil {
 		return nil, errors.New("a quote is misplaced or not closed")
@@ -133,22 +137,25 @@ func (t *table) readHeader(cells []string) error {
 func (t *table) readPrice(cells []string) (err error) {
 	row := make(map[string]string)
 	for i, cell := range cells {
-		switch {
-		case cell == "" || cell == "-":
-		case i >= len(t.columns) || t.columns[i] == "":
-			return fmt.Errorf("the header has no column for %.40q", cell)
-		default:
-			row[t.columns[i]] = cell
+		if cell == "" || cell == "-" {
+			continue
 		}
+		if i >= len(t.columns) || t.columns[i] == "" {
+			return fmt.Errorf("the header has no column for %.40q", cell)
+		}
+		row[t.columns[i]] = cell
 	}
+
 	model := row["model"]
 	if _, repeated := t.prices[model]; repeated || model == "" {
 		return fmt.Errorf("the model %.40q is empty or repeated", model)
 	}
+
 	var p quota.Price
 	fields := map[string]*quota.Micros{"input": &p.Input, "output": &p.Output, "cache_read": &p.CacheRead, "cache_write": &p.CacheWrite}
 	for _, name := range t.columns {
-		if fields[name] == nil || row[name] == "" && strings.HasPrefix(name, "cache") {
+		omittedCachePrice := row[name] == "" && strings.HasPrefix(name, "cache")
+		if fields[name] == nil || omittedCachePrice {
 			continue
 		}
 		if *fields[name], err = ParseAmount(row[name]); err != nil {

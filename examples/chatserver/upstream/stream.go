@@ -46,25 +46,33 @@ func copyEvents(out io.Writer, body io.Reader) error {
 	lines := bufio.NewScanner(body)
 	lines.Buffer(nil, maxEvent)
 	lines.Split(scanRawLines)
+
 	for lines.Scan() {
-		if event = append(event, lines.Bytes()...); len(event) > maxEvent {
+		event = append(event, lines.Bytes()...)
+		if len(event) > maxEvent {
 			return errEventTooLarge
 		}
 		line := bytes.TrimRight(lines.Bytes(), "\r\n")
 		if value, ok := bytes.CutPrefix(line, []byte("data:")); ok {
 			data = append(data, value...)
 		}
+
 		keepAlive := event[0] == ':' && len(line) < len(event)
 		if len(line) == 0 || keepAlive {
 			_, _ = out.Write(event)
-			if answer.add(data); answer.done {
+			answer.add(data)
+			if answer.done {
 				return nil
 			}
-			event, data = event[:0], data[:0]
+			event = event[:0]
+			data = data[:0]
 		}
 	}
+
 	// The last event counts even if its empty line is missing.
-	if answer.add(data); !answer.done && (lines.Err() != nil || !answer.allFinished()) {
+	answer.add(data)
+	complete := answer.done || (lines.Err() == nil && answer.allFinished())
+	if !complete {
 		return cmp.Or(lines.Err(), io.ErrUnexpectedEOF)
 	}
 	_, _ = out.Write(event)
@@ -100,10 +108,14 @@ func (p *progress) add(data []byte) {
 	if text == "" {
 		return
 	}
-	p.done, p.truncated = text == "[DONE]", !json.Valid(data)
+
+	p.done = text == "[DONE]"
+	p.truncated = !json.Valid(data)
 	p.failed = p.failed || gjson.Get(text, "error").String() != ""
+
 	for _, choice := range gjson.Get(text, "choices").Array() {
-		index, reason := choice.Get("index").Int(), choice.Get("finish_reason").Str
+		index := choice.Get("index").Int()
+		reason := choice.Get("finish_reason").Str
 		p.failed = p.failed || reason == "error"
 		if index >= 0 && index < maxChoices {
 			p.finished[index] = p.finished[index] || reason != ""
@@ -112,5 +124,8 @@ func (p *progress) add(data []byte) {
 }
 
 func (p *progress) allFinished() bool {
-	return !p.failed && !p.truncated && len(p.finished) > 0 && !slices.Contains(slices.Collect(maps.Values(p.finished)), false)
+	if p.failed || p.truncated || len(p.finished) == 0 {
+		return false
+	}
+	return !slices.Contains(slices.Collect(maps.Values(p.finished)), false)
 }

@@ -115,15 +115,19 @@ func (rl *Relay) send(r *http.Request, path string, body []byte) (*http.Response
 // copyHeaders copies the response headers that OpenAI's SDKs read.
 func copyHeaders(to, from http.Header) {
 	for name, values := range from {
-		switch name {
-		case "Content-Type", "Retry-After", "Retry-After-Ms", "X-Should-Retry", "X-Request-Id":
-		default:
-			if !strings.HasPrefix(name, "X-Ratelimit-") && !strings.HasPrefix(name, "Openai-") {
-				continue
-			}
+		if !isReadBySDKs(name) {
+			continue
 		}
 		if _, ours := to[name]; !ours { // The guard's rate limit headers take precedence.
 			to[name] = slices.Clone(values)
 		}
 	}
+}
+
+func isReadBySDKs(header string) bool {
+	switch header {
+	case "Content-Type", "Retry-After", "Retry-After-Ms", "X-Should-Retry", "X-Request-Id":
+		return true
+	}
+	return strings.HasPrefix(header, "X-Ratelimit-") || strings.HasPrefix(header, "Openai-")
 }
