@@ -16,11 +16,13 @@ import (
 
 // pay responds by the status of the intent. The provider's HTTP status does not show whether money has moved.
 func (s *service) pay(c *gin.Context) {
-	ctx, card := c.Request.Context(), c.PostForm("card")
+	ctx := c.Request.Context()
+	card := c.PostForm("card")
 	if card == "" {
 		c.JSON(http.StatusBadRequest, gin.H{"error": "the card is missing", "hint": "the body must be a form, such as card=pm_card_visa"})
 		return
 	}
+
 	o, err := s.loadOrder(ctx, c.Param("order"))
 	if failed(c, err) {
 		return
@@ -29,10 +31,12 @@ func (s *service) pay(c *gin.Context) {
 		c.JSON(http.StatusGone, gin.H{"error": "already paid"})
 		return
 	}
+
 	a, err := s.charge(ctx, o, card)
 	if failed(c, err) {
 		return
 	}
+
 	switch v := viewOf(o, a.intent); {
 	case v.Paid && a.ownCard:
 		s.commit(c, http.StatusCreated, v, acknowledge, a.intent.ID)
@@ -63,6 +67,7 @@ func (s *service) show(c *gin.Context) {
 		c.JSON(http.StatusOK, viewOf(o, nil))
 		return
 	}
+
 	intent, err := s.provider.V1PaymentIntents.Retrieve(ctx, o.intent, nil)
 	if err == nil && intent.Status == stripe.PaymentIntentStatusSucceeded {
 		err = s.transact(ctx, func(tx pgx.Tx) error { return markPaid(ctx, tx, o.intent) })
@@ -70,6 +75,7 @@ func (s *service) show(c *gin.Context) {
 	if failed(c, err) {
 		return
 	}
+
 	v := viewOf(o, intent)
 	v.Redirect = "" // The challenge can belong to another user.
 	// Only the payer who has the card's ID may see a reason such as insufficient funds.
@@ -89,6 +95,7 @@ func (s *service) refund(c *gin.Context) {
 		c.JSON(http.StatusConflict, gin.H{"error": "the order is not paid"})
 		return
 	}
+
 	err = s.refundAll(ctx, o)
 	if failed(c, err) {
 		return

@@ -29,7 +29,10 @@ type attempt struct {
 // declined reports whether the provider has rejected the card itself, which includes an unknown card.
 func (a attempt) declined() bool {
 	e := a.rejected
-	return e != nil && (e.Type == stripe.ErrorTypeCard || e.Code == stripe.ErrorCodeResourceMissing || failedChallenge(e))
+	if e == nil {
+		return false
+	}
+	return e.Type == stripe.ErrorTypeCard || e.Code == stripe.ErrorCodeResourceMissing || failedChallenge(e)
 }
 
 // charge confirms the intent of an unpaid order with a card. The order gets a new intent only if it has
@@ -44,6 +47,7 @@ func (s *service) charge(ctx context.Context, o order, card string) (attempt, er
 			return a, err
 		}
 	}
+
 	// An unconfirmed intent moves no money, so it does no harm if it is never stored.
 	created, err := s.provider.V1PaymentIntents.Create(ctx, &stripe.PaymentIntentCreateParams{
 		Amount:   &o.cents,
@@ -56,6 +60,7 @@ func (s *service) charge(ctx context.Context, o order, card string) (attempt, er
 	if err != nil {
 		return attempt{}, err
 	}
+
 	o.intent, err = s.storeIntent(ctx, o, created.ID)
 	if err != nil {
 		return attempt{}, err
@@ -70,6 +75,7 @@ func (s *service) confirm(ctx context.Context, o order, card string) (attempt, e
 		PaymentMethod: &card,
 		ReturnURL:     stripe.String(s.pageOf(o, card)),
 	})
+
 	rejected := rejection(err)
 	if err == nil && intent.Status == stripe.PaymentIntentStatusRequiresPaymentMethod { // A decline can also have the status 200.
 		rejected = cmp.Or(intent.LastPaymentError, &stripe.Error{Type: stripe.ErrorTypeCard})
@@ -78,6 +84,7 @@ func (s *service) confirm(ctx context.Context, o order, card string) (attempt, e
 	if rejected == nil {
 		return attempt{intent: intent, ownCard: true}, err
 	}
+
 	// The reason for the rejection can be that an earlier call has paid.
 	a, err := s.readIntent(ctx, o, card)
 	if err != nil {

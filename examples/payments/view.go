@@ -26,8 +26,10 @@ func viewOf(o order, intent *stripe.PaymentIntent) view {
 	if intent == nil {
 		intent = &stripe.PaymentIntent{}
 	}
+
 	v := view{Cents: o.cents, State: stateUnpaid}
 	v.Paid = o.paid || intent.Status == stripe.PaymentIntentStatusSucceeded
+
 	switch {
 	case o.refunded:
 		v.State = stateRefunded
