@@ -58,11 +58,13 @@ func (c *client) attempt(ctx context.Context, path, idempotencyKey string) (r re
 		return r, false, err
 	}
 	req.Header.Set("Idempotency-Key", idempotencyKey)
+
 	resp, err := c.http.Do(req)
 	if err != nil {
 		return r, false, err
 	}
 	defer resp.Body.Close()
+
 	err = json.NewDecoder(resp.Body).Decode(&r)
 	switch resp.StatusCode {
 	case http.StatusCreated, http.StatusGone:

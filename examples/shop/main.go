@@ -66,6 +66,7 @@ func run(ctx context.Context, c config, out io.Writer) error {
 		defer stop()
 		c.db = url
 	}
+
 	pool, err := pgxpool.New(ctx, c.db)
 	if err != nil {
 		return fmt.Errorf("-db: %w", err)
@@ -74,6 +75,7 @@ func run(ctx context.Context, c config, out io.Writer) error {
 	if err := migrate(ctx, pool); err != nil {
 		return err
 	}
+
 	if c.demo {
 		return runDemo(ctx, pool, out)
 	}

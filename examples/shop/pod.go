@@ -46,13 +46,16 @@ func startPod(ctx context.Context, db, address string, mode protection, webhookT
 func (p *pod) routes(s *shop, webhookToken string) (http.Handler, error) {
 	router := gin.New()
 	router.Use(gin.Recovery(), ginlock.QuietAborts())
-	items, orders := router.Group("/items/:id", parseID), router.Group("/orders/:id", parseID)
+	items := router.Group("/items/:id", parseID)
+	orders := router.Group("/orders/:id", parseID)
+
 	if s.protection == guarded {
 		locks, err := pglock.New(s.pool, pglock.WithSchema(schema))
 		if err != nil {
 			return nil, err
 		}
 		p.closers = append(p.closers, func() { _ = locks.Close() })
+
 		// preset.Payments does not fit, because the shop has no login and its Idempotency-Key is optional.
 		recorder, err := replay.For(locks, 24*time.Hour, replay.WithTransactions())
 		if err != nil {
@@ -61,6 +64,7 @@ func (p *pod) routes(s *shop, webhookToken string) (http.Handler, error) {
 		options := []middleware.Option{middleware.WithWait(10 * time.Second), middleware.WithReplay(recorder)}
 		items.Use(ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("item"), ginlock.Value("id")), options...))
 		orders.Use(ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("order"), ginlock.Value("id")), options...))
+
 		if webhookToken != "" {
 			guard, err := newWebhookGuard(locks, webhookToken)
 			if err != nil {
@@ -69,6 +73,7 @@ func (p *pod) routes(s *shop, webhookToken string) (http.Handler, error) {
 			router.POST("/webhooks/provider", ginlock.Wrap(guard), s.receive)
 		}
 	}
+
 	items.POST("/buy", s.handle(s.buy))
 	orders.POST("/pay", s.handle(s.pay))
 	return router, nil
@@ -79,12 +84,14 @@ func (p *pod) listen(address string, handler http.Handler) error {
 	if err != nil {
 		return err
 	}
+
 	server := &http.Server{Handler: handler, ReadTimeout: 30 * time.Second}
 	go func() {
 		if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 			slog.Error("the server stopped", "err", err)
 		}
 	}()
+
 	p.url = "http://" + listener.Addr().String()
 	p.closers = append(p.closers, func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)

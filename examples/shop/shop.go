@@ -86,7 +86,8 @@ func (s *shop) pay(ctx context.Context, tx pgx.Tx, order int64) (r receipt, err 
 func (s *shop) update(ctx context.Context, tx pgx.Tx, sql string, value any, id int64, version int) error {
 	args := []any{value, id}
 	if s.protection == optimistic {
-		sql, args = sql+" AND version = $3", append(args, version)
+		sql += " AND version = $3"
+		args = append(args, version)
 	}
 	result, err := tx.Exec(ctx, sql, args...)
 	if err == nil && result.RowsAffected() == 0 {
@@ -123,6 +124,7 @@ func (s *shop) handle(act action) gin.HandlerFunc {
 			}
 			return err
 		})
+
 		switch {
 		case err != nil:
 			writeError(c, err)

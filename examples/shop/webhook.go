@@ -44,6 +44,7 @@ func (s *shop) receive(c *gin.Context) {
 		c.JSON(http.StatusBadRequest, gin.H{"error": "the event is invalid"})
 		return
 	}
+
 	ctx := c.Request.Context()
 	var saved replay.Response
 	err := s.transact(ctx, func(tx pgx.Tx) (err error) {
@@ -59,6 +60,7 @@ func (s *shop) receive(c *gin.Context) {
 		writeError(c, err) // the provider's next delivery runs this handler again
 		return
 	}
+
 	saved.Send(c.Writer)
 }
 
