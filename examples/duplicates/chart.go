@@ -33,6 +33,7 @@ func writeChart(path string, users int, results []result) error {
 		highest = max(highest, r.ratio())
 	}
 	scale := longestBar / highest
+
 	chart := struct {
 		Users, Pods int
 		Bars        []bar
@@ -43,6 +44,7 @@ func writeChart(path string, users int, results []result) error {
 			Y: i * rowHeight, Width: int(r.ratio() * scale), NeededWidth: int(scale),
 		})
 	}
+
 	var svg bytes.Buffer
 	if err := chartTemplate.Execute(&svg, chart); err != nil {
 		return err

@@ -61,7 +61,8 @@ func measure(ctx context.Context, s setup, users int) (result, error) {
 func runUsers(ctx context.Context, users int, pods []string) (failures []error) {
 	// On a reused connection, net/http would add its own retries.
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
-	done, active := make(chan error, users), make(chan struct{}, concurrentUsers)
+	done := make(chan error, users)
+	active := make(chan struct{}, concurrentUsers)
 	for n := range users {
 		active <- struct{}{}
 		go func() {

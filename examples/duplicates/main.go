@@ -36,10 +36,12 @@ func run(ctx context.Context, users int, chart string, out io.Writer) error {
 	if users < 1 || users > 1000 {
 		return errors.New("-users must be from 1 to 1000")
 	}
+
 	fmt.Fprintf(out, "%d users send one message each, and then double-click, retry or reload.\n", users)
 	fmt.Fprintf(out, "The %d pods are HTTP servers in this process. Redis is embedded, and the model is simulated.\n\n", podCount)
 	const row = "%-13v  %16v  %11v  %13v  %13v  %15v\n"
 	fmt.Fprintf(out, row, "set-up", "complete answers", "model calls", "tokens billed", "tokens needed", "billed ÷ needed")
+
 	var results []result
 	for _, s := range setups {
 		r, err := measure(ctx, s, users)
@@ -52,6 +54,7 @@ func run(ctx context.Context, users int, chart string, out io.Writer) error {
 		}
 		results = append(results, r)
 	}
+
 	if err := writeChart(chart, users, results); err != nil {
 		return fmt.Errorf("cannot write the chart: %w", err)
 	}

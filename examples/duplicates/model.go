@@ -29,8 +29,10 @@ func (m *model) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "the prompt is missing", http.StatusBadRequest)
 		return
 	}
+
 	m.calls.Add(1)
 	m.billed.Add(int64(len(prompt)))
+
 	w.Header().Set("Content-Type", "text/event-stream")
 	for _, token := range answerFor(prompt[0]) {
 		select {

@@ -116,13 +116,14 @@ func (u user) receive(req *http.Request, limit int) error {
 		return err
 	}
 	defer resp.Body.Close()
-	switch resp.StatusCode {
-	case http.StatusOK:
-	case http.StatusNoContent, http.StatusNotFound:
+
+	if resp.StatusCode == http.StatusNoContent || resp.StatusCode == http.StatusNotFound {
 		return errNoStream
-	default:
+	}
+	if resp.StatusCode != http.StatusOK {
 		return fmt.Errorf("%s %s: %s", req.Method, req.URL.Path, resp.Status)
 	}
+
 	var tokens []string
 	lines := bufio.NewScanner(resp.Body)
 	for lines.Scan() {
@@ -133,6 +134,7 @@ func (u user) receive(req *http.Request, limit int) error {
 			return nil
 		}
 	}
+
 	if !slices.Equal(tokens, answerFor(u.name)) {
 		return fmt.Errorf("wrong or incomplete answer: %d events, ending with %q", len(tokens), tokens[max(0, len(tokens)-1):])
 	}
