@@ -112,7 +112,8 @@ func (p *provider) showIntent(w http.ResponseWriter, r *http.Request) {
 }
 
 func (p *provider) confirmIntent(r *http.Request) response {
-	in, c := p.intents[r.PathValue("id")], card(r.Form.Get("payment_method"))
+	in := p.intents[r.PathValue("id")]
+	c := card(r.Form.Get("payment_method"))
 	switch {
 	case in == nil:
 		return unknownIntent()
@@ -126,6 +127,7 @@ func (p *provider) confirmIntent(r *http.Request) response {
 		in.hasFailed = true
 		return failure(http.StatusInternalServerError, "api_error", "")
 	}
+
 	delete(p.challenges, in.challenge.id)
 	in.card = c
 	in.lastError = nil
@@ -134,6 +136,7 @@ func (p *provider) confirmIntent(r *http.Request) response {
 	} else {
 		p.askBank(in)
 	}
+
 	if in.lastError != nil {
 		return in.lastError.response(http.StatusPaymentRequired)
 	}

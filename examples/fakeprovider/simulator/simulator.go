@@ -70,6 +70,7 @@ func New(ctx context.Context, cfg Config) http.Handler {
 		intents:    map[string]*intent{},
 		challenges: map[string]*intent{},
 	}
+
 	mux := http.NewServeMux()
 	mux.Handle("POST /v1/payment_intents", p.idempotent(0, p.createIntent))
 	mux.HandleFunc("GET /v1/payment_intents/{id}", p.showIntent)
