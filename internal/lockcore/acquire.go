@@ -3,14 +3,8 @@ package lockcore
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
-	"slices"
-	"strconv"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -19,47 +13,6 @@ import (
 	"github.com/reqlock/reqlock/internal/lockcore/turn"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
-
-// finalAttemptGap limits the attempts of a crowd whose waits end one after another.
-const finalAttemptGap = 50 * time.Millisecond
-
-// keyState is shared by the callers in one key's queue. A new contender
-// continues the backoff of its predecessor, so a long queue costs the back end
-// no more than a single caller.
-type keyState struct {
-	reachable    atomic.Bool  // whether the back end answered the latest attempt
-	servedInARow atomic.Int32 // the number of releases since the queue was empty or another process held the key
-	reservation  atomic.Int64 // the Ticket with which this process has reserved the key, or 0
-
-	// Only the contender uses these fields.
-	busyAttempts        int       // the backoff's count of attempts that found the key held; 0 after a grant
-	firstBusy, lastBusy time.Time // the ends of the first and the latest such attempt
-	next                bool      // whether the latest attempt returned ErrReserved
-	lastFinal           time.Time // the end of the latest attempt at a caller's deadline
-}
-
-// record updates the backoff with the result of an attempt.
-func (s *keyState) record(err error) {
-	wasNext := s.next
-	s.next = errors.Is(err, ErrReserved)
-	switch {
-	case err == nil:
-		if s.busyAttempts > 0 {
-			s.servedInARow.Store(0)
-		}
-		s.busyAttempts = 0
-		s.reservation.Store(0)
-	case errors.Is(err, lock.ErrBusy):
-		s.lastBusy = time.Now()
-		s.busyAttempts++
-		if s.busyAttempts == 1 {
-			s.firstBusy = s.lastBusy
-		}
-	}
-	if s.next && !wasNext {
-		s.busyAttempts = 1 // after the release, the key is idle until the next attempt
-	}
-}
 
 // Acquire implements [lock.Locker].
 func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
@@ -72,11 +25,13 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
+
 	c := newCaller(key, o.WithDefaults())
 	ls, err := l.acquire(ctx, c)
 	if err != nil && !errors.Is(err, lock.ErrUnavailable) {
 		l.unreserve(ctx, c)
 	}
+
 	if ctx.Err() != nil {
 		if err == nil {
 			_ = ls.Release(ctx) // a failed release continues in the background
@@ -89,6 +44,8 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.
 	return ls, nil
 }
 
+// acquire waits twice: first for the earlier callers of this process, and then, as the contender,
+// for other processes.
 func (l *Locker) acquire(ctx context.Context, c *caller) (*lease, error) {
 	if l.load.Overloaded() {
 		return nil, l.unavailable(lag.ErrOverloaded)
@@ -96,22 +53,20 @@ func (l *Locker) acquire(ctx context.Context, c *caller) (*lease, error) {
 	if err := l.checkAvailable(); err != nil {
 		return nil, err
 	}
+
 	if err := l.waitInQueue(ctx, c); err != nil {
 		return nil, err
 	}
+
 	ls, err := l.contend(ctx, c)
-	if err != nil && c.queued.Waits {
-		err = l.withdraw(ctx, c.queued, err)
+	if err != nil {
+		return nil, l.giveUp(ctx, c, err)
 	}
-	switch {
-	case errors.Is(err, lock.ErrUnavailable):
-		c.turn.Fail(err)
-	case err != nil:
-		c.turn.Pass()
-	case c.turn.AnyBehind(c.yieldsTo):
+
+	if c.turn.AnyBehind(c.yieldsTo) {
 		ls.cancel(lock.ErrInterrupted)
 	}
-	return ls, err
+	return ls, nil
 }
 
 // waitInQueue returns nil when c has become the contender.
@@ -121,6 +76,7 @@ func (l *Locker) waitInQueue(ctx context.Context, c *caller) error {
 		l.interruptLocalHolder(c)
 		err = c.turn.Wait(ctx, c.options.Wait)
 	}
+
 	if errors.Is(err, turn.ErrQuit) {
 		return l.unavailable(errClosed)
 	}
@@ -132,13 +88,16 @@ func (l *Locker) waitInQueue(ctx context.Context, c *caller) error {
 	return err
 }
 
+// join adds c to the queue of its key, and gives c the state of that queue.
 func (l *Locker) join(c *caller) (err error) {
 	var refuse func(*caller) error
 	if c.options.Work != "" {
 		refuse = c.refuseDuplicate
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if head, ok := l.queue.Head(c.key); ok {
 		c.state = head.state
 	} else {
@@ -148,24 +107,63 @@ func (l *Locker) join(c *caller) (err error) {
 	return err
 }
 
-// contend tries to acquire the key until the caller's wait ends.
+// contend is the retry loop. It makes attempts until one has a result other than "busy", or until
+// the caller's wait ends.
 func (l *Locker) contend(ctx context.Context, c *caller) (*lease, error) {
-	retry := c.turn.Waited() && c.state.busyAttempts > 0
-	for ; !retry || l.waitForRetry(ctx, c); retry = true {
-		if ls, err := l.leadAttempt(ctx, c); !errors.Is(err, lock.ErrBusy) {
+	// If the previous contender has given up on a held key, c continues its backoff.
+	mustPause := c.turn.Waited() && c.state.busyAttempts > 0
+	for {
+		if mustPause {
+			waitEnded := l.pause(ctx, c)
+			if waitEnded {
+				return l.finalAttempt(ctx, c)
+			}
+		}
+
+		ls, err := l.leadAttempt(ctx, c)
+		if !errors.Is(err, lock.ErrBusy) {
 			return ls, err
 		}
+
 		if err := l.interruptRemoteHolder(ctx, c); err != nil {
 			return nil, err
 		}
+		mustPause = true
 	}
+}
+
+// pause waits until the next attempt is due. It reports whether the caller's wait has ended
+// instead, because of its deadline, its context or Close.
+func (l *Locker) pause(ctx context.Context, c *caller) (waitEnded bool) {
+	wait, endWait := context.WithDeadline(ctx, c.deadline)
+	defer endWait()
+	stopWatchingClose := context.AfterFunc(l.lifetime, endWait)
+	defer stopWatchingClose()
+
+	backoff, endBackoff := context.WithCancel(wait)
+	defer endBackoff()
+	stopTimer := l.wakeWhenOverdue(c, endBackoff)
+	defer stopTimer()
+
+	l.backend.Wait(backoff, c.key, c.state.busyAttempts, c.state.lastBusy)
+	return wait.Err() != nil
+}
+
+// finalAttemptGap limits the attempts of a crowd whose waits end one after another.
+const finalAttemptGap = 50 * time.Millisecond
+
+// finalAttempt ends a wait. It usually tries once more, because the holder can have released the
+// key since the latest poll.
+func (l *Locker) finalAttempt(ctx context.Context, c *caller) (*lease, error) {
 	if err := l.checkAvailable(); err != nil {
 		return nil, err
 	}
-	// The holder can have released the key since the latest poll.
-	polled := l.sessions == nil && c.state.lastBusy.Before(c.deadline)
-	if polled && ctx.Err() == nil && time.Since(c.state.lastFinal) >= finalAttemptGap {
-		if ls, err := l.leadAttempt(ctx, c); !errors.Is(err, lock.ErrBusy) {
+
+	polls := l.sessions == nil
+	canHaveMissedRelease := polls && c.state.lastBusy.Before(c.deadline)
+	if canHaveMissedRelease && ctx.Err() == nil && time.Since(c.state.lastFinal) >= finalAttemptGap {
+		ls, err := l.leadAttempt(ctx, c)
+		if !errors.Is(err, lock.ErrBusy) {
 			return ls, err
 		}
 		c.state.lastFinal = time.Now()
@@ -173,123 +171,103 @@ func (l *Locker) contend(ctx context.Context, c *caller) (*lease, error) {
 	return nil, &lock.BusyError{Err: lock.ErrBusy, Ahead: 1}
 }
 
-// waitForRetry reports whether the next attempt became due before the caller's
-// wait ended.
-func (l *Locker) waitForRetry(ctx context.Context, c *caller) bool {
-	ctx, cancel := context.WithDeadline(ctx, c.deadline)
+// giveUp removes a contender that has failed with err, and returns the error for its caller.
+func (l *Locker) giveUp(ctx context.Context, c *caller, err error) error {
+	if c.queued.Waits {
+		err = l.withdraw(ctx, c.queued, err)
+	}
+
+	if errors.Is(err, lock.ErrUnavailable) {
+		c.turn.Fail(err) // the callers behind c would meet the same outage, one after another
+	} else {
+		c.turn.Pass()
+	}
+	return err
+}
+
+// withdraw removes a claim that waits in a SessionBackend. It returns cause, unless the removal
+// meets an outage.
+func (l *Locker) withdraw(ctx context.Context, claim Claim, cause error) error {
+	if errors.Is(cause, lock.ErrUnavailable) {
+		l.sessions.Abandon(claim)
+		return cause
+	}
+
+	ctx, cancel := l.callContext(ctx)
 	defer cancel()
-	defer context.AfterFunc(l.lifetime, cancel)()
-
-	pause, endPause := context.WithCancel(ctx)
-	defer endPause()
-	defer l.wakeWhenOverdue(c, endPause)()
-	l.backend.Wait(pause, c.key, c.state.busyAttempts, c.state.lastBusy)
-	return ctx.Err() == nil
-}
-
-// A caller is one call of Acquire.
-type caller struct {
-	key      string
-	options  lock.Options
-	deadline time.Time // the end of the wait
-	intent   intent
-	run      string // the name in a lock.SameError
-	queued   Claim  // the claim in a SessionBackend; zero for other back ends
-
-	state *keyState
-	turn  *turn.Turn[string, *caller]
-	lease atomic.Pointer[lease] // nil until the caller holds the key
-}
-
-func newCaller(key string, o lock.Options) *caller {
-	arrived := time.Now()
-	c := &caller{key: key, options: o, deadline: arrived.Add(o.Wait)}
-	if o.Work != "" {
-		sum := sha256.Sum256([]byte(o.Work))
-		c.intent.work, c.run = hex.EncodeToString(sum[:16]), rand.Text()
+	if err := l.backend.Release(ctx, claim); err != nil && !errors.Is(err, lock.ErrLost) {
+		l.sessions.Abandon(claim)
+		return l.unavailable(err)
 	}
-	if o.Interrupt {
-		if !o.Since.IsZero() {
-			arrived = o.Since
-		}
-		c.intent.arrived = arrived.UnixMicro()
-	}
-	return c
+	return cause
 }
 
-// refuseDuplicate returns a [lock.SameError] if ahead has the same Work as c.
-func (c *caller) refuseDuplicate(ahead *caller) error {
-	if ahead.options.Wait == 0 && ahead.lease.Load() == nil {
-		return nil // a try neither holds nor waits yet
-	}
-	except := c.options.Except
-	if !c.intent.sameWork(ahead.intent) || slices.Contains(except, ahead.run) || slices.Contains(except, lock.AnyRun) {
-		return nil
-	}
-	return &lock.SameError{Run: ahead.run}
-}
-
-func (c *caller) interrupts() bool { return c.options.Interrupt && c.options.Wait > 0 }
-
-// yieldsTo reports whether c must stop for a caller that waits behind it.
-func (c *caller) yieldsTo(waiter *caller) bool {
-	return waiter.interrupts() && !waiter.intent.sameWork(c.intent)
-}
-
-// An intent is the part of a token from which other processes decide whether to
-// interrupt the holder.
-type intent struct {
-	work    string // a digest of Options.Work, or ""
-	arrived int64  // the arrival in Unix microseconds; 0 without Options.Interrupt
-}
-
-func (i intent) sameWork(other intent) bool { return i.work != "" && i.work == other.work }
-
-// newToken returns "random" for the zero intent, and otherwise "random.work.arrived".
-func (i intent) newToken() string {
-	if i == (intent{}) {
-		return rand.Text()
-	}
-	return rand.Text() + "." + i.work + "." + strconv.FormatInt(i.arrived, 10)
-}
-
-// parseIntent returns the zero intent for the token of another library.
-func parseIntent(token string) intent {
-	parts := strings.Split(token, ".")
-	if len(parts) != 3 {
-		return intent{}
-	}
-	arrived, err := strconv.ParseInt(parts[2], 10, 64)
-	if err != nil {
-		return intent{}
-	}
-	return intent{work: parts[1], arrived: arrived}
-}
-
-// leadAttempt makes the contender's attempt, which concurrent callers can share.
+// leadAttempt makes one attempt for the contender, within the limit of concurrent calls.
 func (l *Locker) leadAttempt(ctx context.Context, c *caller) (ls *lease, err error) {
-	if err := l.limiter.enter(ctx, max(time.Until(c.deadline), l.config.Timeout)); err != nil {
+	slotWait := max(time.Until(c.deadline), l.config.Timeout)
+	if err := l.limiter.enter(ctx, slotWait); err != nil {
 		return nil, cmp.Or(ctx.Err(), l.unavailable(err))
 	}
-	defer func(start time.Time) {
+
+	start := time.Now()
+	defer func() {
 		if l.sessions != nil { // in other back ends, one dead shard would slow down the others
 			l.limiter.adapt(err == nil, time.Since(start), l.config.Timeout)
 		}
 		l.limiter.leave(err)
-	}(time.Now())
+	}()
 
-	// The call in flight can be one that shareAttempt started. Its result counts
-	// only if it is an outage.
-	for led := false; !led && !errors.Is(err, lock.ErrUnavailable); {
-		_, err, _ = l.attempts.Do(c.key, func() (_ any, err error) {
-			led = true
-			ls, err = l.attemptDespiteAbandoned(ctx, c)
+	return l.attemptInSingleflight(ctx, c)
+}
+
+// attemptInSingleflight makes the contender's attempt as the key's one call in flight. Callers that
+// the local queue rejects wait for that call in shareAttempt, instead of sending their own.
+func (l *Locker) attemptInSingleflight(ctx context.Context, c *caller) (*lease, error) {
+	for {
+		// The lease is not a result of Do, because the callers that share the call must not get it.
+		var granted *lease
+		ranOwnAttempt := false
+		_, flightErr, _ := l.attempts.Do(c.key, func() (any, error) {
+			ranOwnAttempt = true
+			ls, err := l.attemptDespiteAbandoned(ctx, c)
+			granted = ls
 			c.state.record(err)
-			c.state.reachable.Store(!errors.Is(err, lock.ErrUnavailable))
 			return nil, err
 		})
+		if ranOwnAttempt || errors.Is(flightErr, lock.ErrUnavailable) {
+			return granted, flightErr
+		}
+		// Do has joined a call that shareAttempt started, which takes no lock. Try again.
 	}
-	return ls, err
+}
+
+// shareAttempt is called before the local queue rejects a caller. It waits for
+// the contender's attempt and returns an error if that attempt met an outage.
+// Without it, the callers behind a hanging attempt would get ErrBusy.
+func (l *Locker) shareAttempt(ctx context.Context, c *caller) error {
+	_, err, _ := l.attempts.Do(c.key, func() (any, error) {
+		return nil, l.checkReachable(ctx, c) // no attempt is in flight
+	})
+	if errors.Is(err, lock.ErrUnavailable) {
+		return err
+	}
+	return nil
+}
+
+// checkReachable returns an error if the back end does not reply for the key of c.
+func (l *Locker) checkReachable(ctx context.Context, c *caller) error {
+	if c.state.reachable.Load() {
+		return l.checkAvailable()
+	}
+
+	// The contender has not started its first attempt yet, or has just failed.
+	ctx, cancel := l.callContext(ctx)
+	defer cancel()
+	if _, err := l.backend.Holder(ctx, c.key); err != nil {
+		return l.unavailable(err)
+	}
+	c.state.reachable.Store(true)
+	return nil
 }
 
 // attemptDespiteAbandoned repeats the attempt if an abandoned claim of this process was in its way.
@@ -299,6 +277,7 @@ func (l *Locker) attemptDespiteAbandoned(ctx context.Context, c *caller) (*lease
 	if !errors.Is(err, lock.ErrBusy) {
 		return ls, err
 	}
+
 	free, releaseErr := l.releaseIfHolder(ctx, abandoned)
 	if free {
 		return l.attempt(ctx, c)
@@ -306,44 +285,18 @@ func (l *Locker) attemptDespiteAbandoned(ctx context.Context, c *caller) (*lease
 	return nil, cmp.Or(releaseErr, err)
 }
 
-// shareAttempt is called before the local queue rejects a caller. It waits for
-// the contender's attempt and returns an error if that attempt met an outage.
-// Without it, the callers behind a hanging attempt would get ErrBusy.
-func (l *Locker) shareAttempt(ctx context.Context, c *caller) error {
-	_, err, _ := l.attempts.Do(c.key, func() (any, error) {
-		if c.state.reachable.Load() {
-			return nil, l.checkAvailable()
-		}
-		// The contender has not started its first attempt yet, or has just failed.
-		ctx, cancel := l.callContext(ctx)
-		defer cancel()
-		if _, err := l.backend.Holder(ctx, c.key); err != nil {
-			return nil, l.unavailable(err)
-		}
-		c.state.reachable.Store(true)
-		return nil, nil
-	})
-	if errors.Is(err, lock.ErrUnavailable) {
-		return err
-	}
-	return nil
-}
-
-// attempt asks the back end for the key once. Each attempt has its own token,
-// so the delayed clean-up of one attempt cannot release a later one. Only a
-// claim that waits in a SessionBackend keeps its token.
+// attempt asks the back end for the key once, and starts the lease.
 func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 	if err := l.checkAvailable(); err != nil {
 		return nil, err
 	}
-	claim := c.queued
-	if !claim.Waits {
-		claim = Claim{Key: c.key, Token: c.intent.newToken(), TTL: c.options.TTL, Waits: c.options.Wait > 0, Ticket: l.ticket(c)}
-	}
+
+	claim := l.nextClaim(c)
 	callCtx, cancel := l.callContext(ctx)
 	defer cancel()
 	sent := time.Now()
 	fence, err := l.backend.Acquire(callCtx, claim)
+
 	if l.sessions != nil {
 		claim.TTL = l.sessions.TTL()
 		c.queued = claim
@@ -354,20 +307,81 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 	if errors.Is(err, lock.ErrBusy) {
 		return nil, err
 	}
+
 	if err == nil && time.Now().After(ValidUntil(sent, claim.TTL)) {
 		// A congested or paused process can read a prompt reply this late. With less lag, the store is too slow.
 		err = lag.Measure(callCtx, time.Time{}).Blame(errors.New("the reply took longer than the TTL"))
 	}
 	if err != nil {
-		l.releaseInBackground(claim)
+		l.releaseInBackground(claim) // the store can have granted the key
 		return nil, l.unavailable(err)
 	}
+
 	l.heat.addGrant(c.key, c.contended())
+
 	ls := newLease(ctx, l, c, claim, fence)
-	if !ls.start(sent) {
+	started := ls.start(sent)
+	if !started {
 		ls.cancel(errClosed)
 		_ = l.backend.Release(callCtx, claim) // if this fails, the TTL frees the key
 		return nil, l.unavailable(errClosed)
 	}
 	return ls, nil
+}
+
+// nextClaim gives each attempt its own token, so that the delayed clean-up of one attempt cannot
+// release a later one. Only a claim that waits in a SessionBackend keeps its token.
+func (l *Locker) nextClaim(c *caller) Claim {
+	if c.queued.Waits {
+		return c.queued
+	}
+	return Claim{
+		Key:    c.key,
+		Token:  c.intent.newToken(),
+		TTL:    c.options.TTL,
+		Waits:  c.options.Wait > 0,
+		Ticket: l.ticket(c),
+	}
+}
+
+// keyState is shared by the callers in one key's queue. A new contender
+// continues the backoff of its predecessor, so a long queue costs the back end
+// no more than a single caller.
+type keyState struct {
+	reachable    atomic.Bool  // whether the back end answered the latest attempt
+	servedInARow atomic.Int32 // the number of releases since the queue was empty or another process held the key
+	reservation  atomic.Int64 // the Ticket with which this process has reserved the key, or 0
+
+	// Only the contender uses these fields.
+	busyAttempts        int       // the backoff's count of attempts that found the key held; 0 after a grant
+	firstBusy, lastBusy time.Time // the ends of the first and the latest such attempt
+	isNext              bool      // whether the latest attempt returned ErrReserved
+	lastFinal           time.Time // the end of the latest attempt at a caller's deadline
+}
+
+// record updates the state with the result of an attempt.
+func (s *keyState) record(err error) {
+	switch {
+	case err == nil:
+		if s.busyAttempts > 0 { // another process has held the key
+			s.servedInARow.Store(0)
+		}
+		s.busyAttempts = 0
+		s.reservation.Store(0)
+	case errors.Is(err, lock.ErrBusy):
+		s.lastBusy = time.Now()
+		s.busyAttempts++
+		if s.busyAttempts == 1 {
+			s.firstBusy = s.lastBusy
+		}
+	}
+
+	// A reserved key is idle from its release until the next attempt, so the backoff starts again.
+	wasNext := s.isNext
+	s.isNext = errors.Is(err, ErrReserved)
+	if s.isNext && !wasNext {
+		s.busyAttempts = 1
+	}
+
+	s.reachable.Store(!errors.Is(err, lock.ErrUnavailable))
 }

@@ -66,36 +66,45 @@ func (h *Health) Failed(ctx context.Context, err error) {
 	if errors.Is(err, lag.ErrOverloaded) {
 		return
 	}
-	h.mu.Lock()
-	if h.lifetime.Err() != nil {
-		h.mu.Unlock()
-		return
+	if outageBegins := h.recordFailure(); outageBegins {
+		base.Notify(ctx, h.observer, lock.BackendFailed{Err: err})
 	}
-	h.lastFailure, h.answered = time.Now(), false
-	first := h.failedSince.IsZero()
-	if first {
+}
+
+// recordFailure also starts the probe.
+func (h *Health) recordFailure() (outageBegins bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.lifetime.Err() != nil {
+		return false
+	}
+
+	h.lastFailure = time.Now()
+	h.answered = false
+	outageBegins = h.failedSince.IsZero()
+	if outageBegins {
 		h.failedSince = h.lastFailure
 	}
+
 	if !h.probing {
 		h.probing = true
 		h.prober.Go(h.probeUntilReachable)
 	}
-	h.mu.Unlock()
-	if first {
-		base.Notify(ctx, h.observer, lock.BackendFailed{Err: err})
-	}
+	return outageBegins
 }
 
 // Succeeded records a successful call, and closes the breaker.
 func (h *Health) Succeeded(ctx context.Context) {
 	h.mu.Lock()
-	h.answered, h.probeErr = true, nil
+	h.answered = true
+	h.probeErr = nil
 	since := h.failedSince
 	recovered := !since.IsZero() && time.Since(h.lastFailure) >= quietPeriod
 	if recovered {
 		h.failedSince = time.Time{}
 	}
 	h.mu.Unlock()
+
 	if recovered {
 		base.Notify(ctx, h.observer, lock.BackendRecovered{Backend: h.name, After: time.Since(since)})
 	}
@@ -103,15 +112,32 @@ func (h *Health) Succeeded(ctx context.Context) {
 
 func (h *Health) probeUntilReachable() {
 	start := time.Now()
-	for repeated := false; ; repeated = true {
+	probeHasFailed := false
+	for {
 		next := time.Now().Add(ProbeInterval(start))
-		failing := h.recordProbe(h.runProbe())
-		if !failing && repeated && base.Sleep(h.lifetime, quietPeriod) && h.Err() == nil {
-			h.Succeeded(h.lifetime) // an idle process reports the recovery, too
+		outageContinues := h.recordProbe(h.runProbe())
+		if !outageContinues {
+			break
 		}
-		if !failing || !base.Sleep(h.lifetime, time.Until(next)) {
+
+		probeHasFailed = true
+		if !base.Sleep(h.lifetime, time.Until(next)) {
 			return
 		}
+	}
+
+	if probeHasFailed {
+		h.reportRecoveryWhenQuiet()
+	}
+}
+
+// reportRecoveryWhenQuiet ends the outage even if the process is idle and makes no further call.
+func (h *Health) reportRecoveryWhenQuiet() {
+	if !base.Sleep(h.lifetime, quietPeriod) {
+		return
+	}
+	if h.Err() == nil {
+		h.Succeeded(h.lifetime)
 	}
 }
 
@@ -127,9 +153,12 @@ func (h *Health) recordProbe(err error) bool {
 	defer h.mu.Unlock()
 	switch {
 	case errors.Is(err, ErrPartialOutage), errors.Is(err, lag.ErrOverloaded): // a later probe decides
-		h.probeErr, h.lastFailure, h.answered = nil, time.Now(), false
+		h.probeErr = nil
+		h.lastFailure = time.Now()
+		h.answered = false
 	case err == nil, h.answered: // a server that answers other calls is only slow
-		h.probeErr, h.probing = nil, false
+		h.probeErr = nil
+		h.probing = false
 	default:
 		h.probeErr = err
 	}

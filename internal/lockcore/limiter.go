@@ -63,10 +63,13 @@ func (lim *limiter) enter(ctx context.Context, timeout time.Duration) error {
 		return nil
 	default:
 	}
+
+	waiters := lim.waiters.Add(1)
 	defer lim.waiters.Add(-1)
-	if lim.waiters.Add(1) > maxCongestedWaiters && lim.congested.Load() {
+	if waiters > maxCongestedWaiters && lim.congested.Load() {
 		return errTooManyCalls
 	}
+
 	start := time.Now()
 	ctx, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -75,6 +78,7 @@ func (lim *limiter) enter(ctx context.Context, timeout time.Duration) error {
 	case <-ctx.Done():
 		return lim.timeoutError(ctx)
 	}
+
 	if time.Since(start) > lim.slowWait {
 		lim.congested.Store(true)
 	}
@@ -99,7 +103,8 @@ func (lim *limiter) timeoutError(ctx context.Context) error {
 
 // leave frees the slot of a call that has ended with err.
 func (lim *limiter) leave(err error) {
-	if err == nil || errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrLost) {
+	storeReplied := err == nil || errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrLost)
+	if storeReplied {
 		lim.failure.Store(nil)
 		lim.recordReply()
 	} else {
@@ -146,25 +151,37 @@ func (lim *limiter) free() {
 func (lim *limiter) adapt(granted bool, took, timeout time.Duration) {
 	lim.adapting.Lock()
 	defer lim.adapting.Unlock()
-	if !granted && took >= timeout {
+
+	timedOut := !granted && took >= timeout
+	if timedOut {
 		for lim.withheld < cap(lim.slots)-minInFlight {
 			lim.occupy()
 			lim.withheld++
 		}
-	} else if granted && lim.withheld > 0 && (took < timeout/4 || time.Since(lim.raised) > timeout) {
-		lim.withheld, lim.raised = lim.withheld-1, time.Now()
+		return
+	}
+	if !granted || lim.withheld == 0 {
+		return
+	}
+
+	quick := took < timeout/4
+	if quick || time.Since(lim.raised) > timeout {
+		lim.withheld--
+		lim.raised = time.Now()
 		lim.free()
 	}
 }
 
 // drain waits until no call is in flight, for at most timeout.
 func (lim *limiter) drain(timeout time.Duration) {
-	for start := time.Now(); time.Since(start) < timeout; time.Sleep(time.Millisecond) {
-		lim.adapting.Lock()
-		idle := len(lim.slots) == lim.withheld
-		lim.adapting.Unlock()
-		if idle {
-			return
-		}
+	start := time.Now()
+	for time.Since(start) < timeout && !lim.idle() {
+		time.Sleep(time.Millisecond)
 	}
+}
+
+func (lim *limiter) idle() bool {
+	lim.adapting.Lock()
+	defer lim.adapting.Unlock()
+	return len(lim.slots) == lim.withheld
 }

@@ -6,6 +6,9 @@
 // first caller, the contender, tries to acquire the key in the back end. It
 // stays at the head of the queue until its lease ends.
 //
+// Start reading in acquire.go, and continue with lease.go and renewal.go. backend.go has the
+// contract of a store, and order.go the order between processes.
+//
 // The packages below it serve all Lockers: turn is the queue of one process, and listing builds
 // the pages of the inspector. This group may import only base.
 package lockcore
@@ -17,7 +20,6 @@ import (
 	"fmt"
 	"hash/maphash"
 	"maps"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -77,16 +79,24 @@ type Locker struct {
 // New returns a Locker. The caller must close it.
 func New(backend Backend, config Config) *Locker {
 	config.Timeout = cmp.Or(config.Timeout, CallTimeout)
-	l := &Locker{config: config, created: time.Now(), backend: backend, leases: make(map[*lease]struct{}), abandoned: make(map[string][]Claim)}
+	l := &Locker{
+		config:        config,
+		created:       time.Now(),
+		backend:       backend,
+		breakerPoller: make(chan struct{}, 1),
+		heat:          heatTable{seed: maphash.MakeSeed()},
+		leases:        make(map[*lease]struct{}),
+		abandoned:     make(map[string][]Claim),
+	}
 	l.sessions, _ = backend.(SessionBackend)
 	l.fair, _ = backend.(FairBackend)
-	l.heat.seed = maphash.MakeSeed()
-	l.lifetime, l.stop = context.WithCancel(context.Background())
+
 	l.limiter.slowWait = config.Timeout / 2
 	l.limiter.slots = make(chan struct{}, maxInFlight)
 	l.releases.slowWait = maxReleaseWait * config.Timeout // releases are never rejected early
 	l.releases.slots = make(chan struct{}, maxReleases)
-	l.breakerPoller = make(chan struct{}, 1)
+
+	l.lifetime, l.stop = context.WithCancel(context.Background())
 	l.queue.Quit = func(*caller) <-chan struct{} { return l.lifetime.Done() }
 	return l
 }
@@ -99,9 +109,11 @@ func (l *Locker) Close() {
 	l.stop()
 	leases := slices.Collect(maps.Keys(l.leases))
 	l.mu.Unlock()
+
 	for _, ls := range leases {
 		ls.lose(lock.ErrExpired)
 	}
+
 	l.cleaners.Wait()
 	l.limiter.drain(CallTimeout) // an attempt in flight must still release its key
 }
@@ -130,101 +142,4 @@ func (l *Locker) unavailable(cause error) error {
 // cancellation of ctx, because an aborted call has an unknown outcome.
 func (l *Locker) callContext(ctx context.Context) (context.Context, context.CancelFunc) {
 	return lag.WithTimeout(context.WithoutCancel(ctx), l.config.Timeout)
-}
-
-// A Claim is one attempt to hold a key, and the lock that results from it.
-type Claim struct {
-	Key    string
-	Token  string // unique to the attempt; printable ASCII
-	TTL    time.Duration
-	Waits  bool   // whether the caller waits for a held key
-	Ticket Ticket // the priority in a FairBackend
-}
-
-// A Backend stores locks. Its methods are called concurrently and must return
-// as soon as their context is done. The Locker reports every error that is not
-// named here as [lock.ErrUnavailable]. If a call gets no reply, the Backend must
-// use [lag.Measure] to tell overload from an outage, because only it knows the server.
-type Backend interface {
-	// Acquire tries once to take the key, and returns the fence. If the key is
-	// held, it returns [lock.ErrBusy]. After any other error, the Locker
-	// releases the claim in the background.
-	Acquire(ctx context.Context, c Claim) (fence uint64, err error)
-
-	// Wait blocks until the next attempt is due. This process has found the key
-	// held in a number of consecutive attempts, most recently at last.
-	Wait(ctx context.Context, key string, attempts int, last time.Time)
-
-	// Extend restarts the TTL. If the claim no longer holds the key, Extend
-	// returns [lock.ErrExpired] or [lock.ErrStolen]. Two calls for one claim can
-	// run concurrently.
-	//
-	// If [IsPatient] is true, ctx ends with the lease. The call must then wait for
-	// its reply until ctx is done, also if the circuit breaker is open. It must
-	// not delay the other call.
-	Extend(ctx context.Context, c Claim) error
-
-	// Release frees the key if the claim holds it. Otherwise it returns
-	// [lock.ErrExpired] or [lock.ErrStolen].
-	Release(ctx context.Context, c Claim) error
-
-	// Holder returns the token that holds the key, or "" if the key is free.
-	Holder(ctx context.Context, key string) (token string, err error)
-
-	// Interrupt records that the holder with this token must stop.
-	Interrupt(ctx context.Context, key, token string) error
-
-	// Interrupted reports whether Interrupt was called for the claim.
-	Interrupted(ctx context.Context, c Claim) (bool, error)
-
-	// Err returns an error while the store is known to be unreachable. It does
-	// no I/O.
-	Err() error
-}
-
-// A SessionBackend is a [Backend] whose claims last as long as a session, and
-// can wait in the store. If Acquire returns [lock.ErrBusy] for a claim with
-// Waits, the claim keeps its queue position. The Locker then repeats Acquire
-// with the same token, until it succeeds or the claim is released.
-type SessionBackend interface {
-	Backend
-
-	// TTL replaces Options.TTL. It returns how long the session is certain to
-	// last after the start of a successful Acquire or Extend.
-	TTL() time.Duration
-
-	// Abandon removes the claim in the background. It must not block, and must
-	// not give up, because no TTL frees the key.
-	Abandon(c Claim)
-}
-
-// withdraw removes the claim of a contender that has stopped waiting with the
-// given error. It returns the error for the caller.
-func (l *Locker) withdraw(ctx context.Context, claim Claim, cause error) error {
-	if errors.Is(cause, lock.ErrUnavailable) {
-		l.sessions.Abandon(claim)
-		return cause
-	}
-	ctx, cancel := l.callContext(ctx)
-	defer cancel()
-	if err := l.backend.Release(ctx, claim); err != nil && !errors.Is(err, lock.ErrLost) {
-		l.sessions.Abandon(claim)
-		return l.unavailable(err)
-	}
-	return cause
-}
-
-// Backoff is an exponential backoff with jitter. It requires 0 < Min <= Max.
-type Backoff struct{ Min, Max time.Duration }
-
-// Delay returns a random pause from Min to Max after a number of failed
-// attempts. The first pause is at most twice Min, and each attempt doubles
-// that limit.
-func (b Backoff) Delay(attempts int) time.Duration {
-	upper := b.Max
-	if b.Min <= b.Max>>attempts {
-		upper = b.Min << attempts
-	}
-	lower := max(b.Min, upper/2)
-	return lower + rand.N(upper-lower+1)
 }

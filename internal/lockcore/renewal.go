@@ -28,16 +28,23 @@ func ValidUntil(sent time.Time, ttl time.Duration) time.Time {
 	return sent.Add(ttl - ttl/100 - 2*time.Millisecond)
 }
 
+// renewalInterval leaves two thirds of the TTL for further attempts if a renewal fails.
+func (ls *lease) renewalInterval() time.Duration { return ls.claim.TTL / 3 }
+
 // nextUpkeep returns the delay until maintain must run. ls.mu must be held.
 func (ls *lease) nextUpkeep() time.Duration {
-	delay := ls.claim.TTL/3 - time.Since(ls.renewed)
-	if delay <= 0 {
+	delay := ls.renewalInterval() - time.Since(ls.renewed)
+	if delay <= 0 { // the renewal is late or has failed
 		return base.Jitter(min(ls.claim.TTL/20, maxRenewalRetry))
 	}
+
+	// Round up to the Locker's next tick.
 	now := time.Since(ls.locker.created)
 	tick := min(ls.claim.TTL/100, upkeepTick)
 	delay = (now + delay + tick).Truncate(tick) - now
-	if ls.caller.intent != (intent{}) && ls.ctx.Err() == nil {
+
+	pollsForInterrupt := ls.caller.intent != (intent{}) && ls.ctx.Err() == nil
+	if pollsForInterrupt {
 		return min(delay, interruptPoll-now%upkeepTick)
 	}
 	return delay
@@ -55,12 +62,15 @@ func (ls *lease) maintain() {
 	timeout := min(time.Until(validUntil)/2, ls.locker.config.Timeout)
 	ctx, cancel := lag.WithTimeout(ls.locker.lifetime, timeout)
 	defer cancel()
-	if time.Since(renewed) >= ls.claim.TTL/3 {
+
+	if time.Since(renewed) >= ls.renewalInterval() {
 		ls.renew(ctx, validUntil)
 	}
+
 	if ls.ctx.Err() == nil && ctx.Err() == nil {
 		// The lag must not let this call delay the next renewal.
-		giveUp := time.AfterFunc(max(timeout, time.Until(renewed.Add(ls.claim.TTL/3))), cancel)
+		untilRenewal := time.Until(renewed.Add(ls.renewalInterval()))
+		giveUp := time.AfterFunc(max(timeout, untilRenewal), cancel)
 		ls.checkInterrupt(ctx)
 		giveUp.Stop()
 	}
@@ -115,7 +125,7 @@ func IsPatient(ctx context.Context) bool { return ctx.Value(patientKey{}) != nil
 func (ls *lease) extend(ctx context.Context) {
 	sent := time.Now()
 	err := ls.locker.backend.Extend(ctx, ls.claim)
-	if ls.applyRenewal(sent, err) {
+	if lost := ls.applyRenewal(sent, err); lost {
 		ls.lose(err)
 	}
 }
@@ -127,14 +137,21 @@ func (ls *lease) applyRenewal(sent time.Time, err error) (lost bool) {
 	if sent.Before(ls.renewed) { // a later attempt has already succeeded
 		return false
 	}
-	// After a pause, a reply can be read before the expiry timer has fired.
-	valid := time.Now().Before(ValidUntil(ls.renewed, ls.claim.TTL))
-	if err == nil && valid && ls.expiry.Stop() {
+	if err != nil {
+		return errors.Is(err, lock.ErrLost)
+	}
+
+	// After a pause, a reply can be read before the expiry timer has fired. That timer ends the lease.
+	if !time.Now().Before(ValidUntil(ls.renewed, ls.claim.TTL)) {
+		return false
+	}
+
+	if stopped := ls.expiry.Stop(); stopped {
 		ls.renewed = sent
 		ls.expiry.Reset(time.Until(ValidUntil(sent, ls.claim.TTL)))
 		ls.endPatientAttempt()
 	}
-	return errors.Is(err, lock.ErrLost)
+	return false
 }
 
 // endPatientAttempt must be called with ls.mu held.

@@ -117,6 +117,7 @@ func ReadMajority[M any](members []M, read func(M) (map[string]Holder, error)) (
 	if err != nil {
 		return nil, err
 	}
+
 	holders := make(map[string]Holder)
 	for c, views := range votes {
 		if len(views) > len(members)/2 {

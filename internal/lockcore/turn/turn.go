@@ -69,24 +69,28 @@ func (t *Turn[K, T]) Wait(ctx context.Context, wait time.Duration) (err error) {
 	if t.ready == nil {
 		return nil
 	}
+
 	var quit <-chan struct{}
 	if t.queue.Quit != nil {
 		quit = t.queue.Quit(t.value)
 	}
 	timer := time.NewTimer(wait)
 	defer timer.Stop()
+
 	select {
 	case err = <-t.ready:
 	case <-timer.C:
 		_, err = t.leave()
 	case <-quit:
 		var left bool
-		if left, err = t.leave(); left {
+		left, err = t.leave()
+		if left {
 			err = ErrQuit
 		}
 	case <-ctx.Done():
 		_, err = t.leave()
 	}
+
 	if ctx.Err() != nil {
 		if err == nil { // The caller became the head concurrently.
 			t.Pass()
@@ -106,6 +110,7 @@ func (t *Turn[K, T]) Wait(ctx context.Context, wait time.Duration) (err error) {
 func (q *Queue[K, T]) Join(key K, value T, wait time.Duration, maxWaiting int, refuse func(ahead T) error) (*Turn[K, T], error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	head := q.heads[key]
 	if head == nil {
 		if q.heads == nil {
@@ -115,6 +120,7 @@ func (q *Queue[K, T]) Join(key K, value T, wait time.Duration, maxWaiting int, r
 		q.heads[key] = t
 		return t, nil
 	}
+
 	if refuse != nil {
 		if err := head.each(refuse); err != nil {
 			return nil, err
@@ -126,6 +132,7 @@ func (q *Queue[K, T]) Join(key K, value T, wait time.Duration, maxWaiting int, r
 	if head.behind() >= maxWaiting {
 		return nil, &lock.BusyError{Err: lock.ErrQueueFull, Ahead: 1 + head.behind()}
 	}
+
 	t := &Turn[K, T]{queue: q, key: key, value: value, ready: make(chan error, 1)}
 	if head.waiting == nil {
 		head.waiting = list.New()
@@ -210,8 +217,10 @@ func (t *Turn[K, T]) Pass() {
 		delete(t.queue.heads, t.key)
 		return
 	}
+
 	next := t.waiting.Remove(t.waiting.Front()).(*Turn[K, T])
-	next.waiting, t.waiting = t.waiting, nil
+	next.waiting = t.waiting
+	t.waiting = nil
 	t.queue.heads[t.key] = next
 	next.grant(nil)
 }
