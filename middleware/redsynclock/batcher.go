@@ -80,7 +80,7 @@ func (c *call) fail(err error) {
 
 // A worker is the goroutine of one connection.
 type worker struct {
-	wake     chan bool  // true to collect a batch, and false to end
+	wake     chan task  // the next task of an idle worker
 	watchdog *lag.Timer // calls markOverdue; must not be used with batcher.mu held
 
 	login time.Time // the start of the login
@@ -89,6 +89,14 @@ type worker struct {
 	started, replied time.Time
 	overdue          bool
 }
+
+// A task is the reason for which a worker wakes up.
+type task int
+
+const (
+	sendBatch task = iota
+	quit
+)
 
 // newBatcher does not connect.
 func newBatcher(app *redis.Client, timeout time.Duration, w *warnings) *batcher {
@@ -108,27 +116,35 @@ func (b *batcher) close() {
 }
 
 func (b *batcher) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
-	start, c := time.Now(), b.enqueue(ctx, cmds)
+	start := time.Now()
+	c := b.enqueue(ctx, cmds)
 	select {
 	case <-c.done:
 		return firstError(cmds)
 	case <-ctx.Done():
+		return b.abandon(c, start)
 	}
+}
+
+// abandon ends the wait for a call whose context is done. It prefers a reply that has just arrived.
+func (b *batcher) abandon(c *call, start time.Time) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	cause := noReplyCause(ctx, b.lastReply)
-	waited := time.Since(start) > b.connector.timeout/2 // the renewal of a short lease gives up earlier
-	if waited && cause == context.DeadlineExceeded && !b.lastReply.After(start) {
+
+	cause := noReplyCause(c.ctx, b.lastReply)
+	waitedLong := time.Since(start) > b.connector.timeout/2 // the renewal of a short lease gives up earlier
+	if waitedLong && cause == context.DeadlineExceeded && !b.lastReply.After(start) {
 		b.silent.Store(true)
 	}
+
 	if i := slices.Index(b.queue, c); i >= 0 {
 		b.queue = slices.Delete(b.queue, i, i+1) // an abandoned call must take no lock
 		return noReplyError{cause: cause}
 	}
 	if base.IsClosed(c.done) {
-		return firstError(cmds)
+		return firstError(c.cmds)
 	}
-	return noReplyError{cause, c.done}
+	return noReplyError{cause: cause, inFlight: c.done}
 }
 
 func (b *batcher) enqueue(ctx context.Context, cmds []redis.Cmder) *call {
@@ -150,19 +166,35 @@ func (b *batcher) dispatch() {
 	if len(b.queue) == 0 || b.collecting {
 		return
 	}
-	b.closeIdle(min(b.idleSince(time.Now().Add(-maxIdle)), b.workers-1))
-	switch last := len(b.idle) - 1; {
-	case last >= 0:
-		b.collecting = true
-		b.idle[last].wake <- true
-		b.idle = b.idle[:last]
-	case b.connecting == nil && b.workers < maxWorkers+min(b.overdue, maxWorkers):
-		w := &worker{wake: make(chan bool, 1)}
-		w.watchdog = lag.NewTimer(func(error) { b.markOverdue(w) })
-		b.workers, b.connecting = b.workers+1, w
-		delay := time.Until(b.nextLogin)
-		b.goroutines.Go(func() { b.run(w, delay) })
+
+	unused := b.idleSince(time.Now().Add(-maxIdle))
+	b.closeIdle(min(unused, b.workers-1)) // one connection stays
+
+	workerLimit := maxWorkers + min(b.overdue, maxWorkers)
+	switch {
+	case len(b.idle) > 0:
+		b.wakeWorker()
+	case b.connecting == nil && b.workers < workerLimit:
+		b.startWorker()
 	}
+}
+
+// wakeWorker gives the queue to the idle worker with the latest reply.
+func (b *batcher) wakeWorker() {
+	last := len(b.idle) - 1
+	b.collecting = true
+	b.idle[last].wake <- sendBatch
+	b.idle = b.idle[:last]
+}
+
+func (b *batcher) startWorker() {
+	w := &worker{wake: make(chan task, 1)}
+	w.watchdog = lag.NewTimer(func(error) { b.markOverdue(w) })
+	b.workers++
+	b.connecting = w
+
+	delay := time.Until(b.nextLogin)
+	b.goroutines.Go(func() { b.run(w, delay) })
 }
 
 func (b *batcher) failQueue(err error) {
@@ -182,9 +214,10 @@ func (b *batcher) idleSince(t time.Time) (n int) {
 
 // closeIdle ends the n workers that have been idle for the longest time.
 func (b *batcher) closeIdle(n int) {
-	for ; n > 0; n-- {
-		b.idle[0].wake <- false
-		b.idle, b.workers = slices.Delete(b.idle, 0, 1), b.workers-1
+	for range n {
+		b.idle[0].wake <- quit
+		b.idle = slices.Delete(b.idle, 0, 1)
+		b.workers--
 	}
 }
 
@@ -212,24 +245,46 @@ func (b *batcher) run(w *worker, delay time.Duration) {
 	if delay > 0 {
 		base.Sleep(b.lifetime, delay)
 	}
-	timeout := b.connector.timeout
-	w.start(max(timeout, replyTimeout/maxWorkers)) // hanging logins must not use up the workers
-	w.login = w.started
-	conn, err := b.connector.connect(b.lifetime)
-	w.watchdog.Stop()
-	b.finishLogin(w, err)
+
+	conn, err := b.logIn(w)
 	if err != nil {
 		return
 	}
 	defer conn.close()
-	for opened := w.replied; <-w.wake; {
+	opened := w.replied
+
+	for {
+		next := <-w.wake
+		if next == quit {
+			return
+		}
+
 		batch := b.collect()
-		// An early suspicion costs only logins, and keeps further calls off silent connections.
-		w.start(min(timeout/8+2*w.replied.Sub(w.started), timeout/2))
+		w.start(w.overdueAfter(b.connector.timeout))
 		roundTrip(conn, batch)
 		w.watchdog.Stop()
 		b.finishRoundTrip(w, batch, opened)
 	}
+}
+
+func (b *batcher) logIn(w *worker) (*connection, error) {
+	w.start(max(b.connector.timeout, replyTimeout/maxWorkers)) // hanging logins must not use up the workers
+	w.login = w.started
+	conn, err := b.connector.connect(b.lifetime)
+	w.watchdog.Stop()
+
+	b.finishLogin(w, err)
+	return conn, err
+}
+
+// overdueAfter returns the time after which the worker's next round trip is overdue. That time is
+// short, because a wrong suspicion costs only logins, and a right one keeps further calls off
+// silent connections.
+func (w *worker) overdueAfter(callTimeout time.Duration) time.Duration {
+	previous := w.replied.Sub(w.started) // the previous round trip or login; long for a distant server
+	jitterMargin := callTimeout / 8
+	limit := callTimeout / 2 // leaves queued calls time for a new connection
+	return min(2*previous+jitterMargin, limit)
 }
 
 // start begins a login or a round trip that is overdue after d.
@@ -243,9 +298,12 @@ func (b *batcher) collect() []*call {
 	runtime.Gosched() // lets goroutines that are ready to run add their calls
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	n := min(len(b.queue), maxBatch)
 	batch := slices.Clone(b.queue[:n])
-	b.queue, b.collecting = slices.Delete(b.queue, 0, n), false
+	b.queue = slices.Delete(b.queue, 0, n)
+
+	b.collecting = false
 	b.dispatch()
 	return batch
 }
@@ -256,6 +314,7 @@ func roundTrip(conn *connection, batch []*call) {
 	if len(batch) == 1 {
 		ctx = context.WithoutCancel(batch[0].ctx) // tracing hooks need the caller's values
 	}
+
 	cmds := make([]redis.Cmder, 0, 2*len(batch))
 	for _, c := range batch {
 		cmds = append(cmds, c.cmds...)
@@ -273,12 +332,14 @@ func (b *batcher) finishLogin(w *worker, err error) {
 		b.connecting = nil
 	}
 	b.release(w, err == nil)
+
 	if err == nil {
 		b.failingSince = time.Time{}
 	} else {
 		b.failingSince = cmp.Or(b.failingSince, w.started)
 		b.nextLogin = w.started.Add(lockcore.ProbeInterval(b.failingSince) / 2)
-		if b.workers == b.overdue {
+		noHealthyWorker := b.workers == b.overdue
+		if noHealthyWorker {
 			b.failWaiting(w, err)
 		}
 	}
@@ -304,6 +365,7 @@ func (b *batcher) failWaiting(w *worker, err error) {
 func (b *batcher) finishRoundTrip(w *worker, batch []*call, opened time.Time) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	var again []*call
 	broken := false
 	for _, c := range batch {
@@ -316,6 +378,7 @@ func (b *batcher) finishRoundTrip(w *worker, batch []*call, opened time.Time) {
 			close(c.done)
 		}
 	}
+
 	if broken {
 		b.queue = append(again, b.queue...)
 		b.nextLogin = opened.Add(minLifetime)
@@ -323,6 +386,7 @@ func (b *batcher) finishRoundTrip(w *worker, batch []*call, opened time.Time) {
 			b.closeIdle(len(b.idle))
 		}
 	}
+
 	b.release(w, !broken)
 	b.dispatch()
 }
@@ -337,11 +401,13 @@ func (b *batcher) release(w *worker, usable bool) {
 		b.lastReply = time.Now()
 		b.silent.Store(false)
 	}
-	if usable && b.workers-b.overdue <= maxWorkers {
+
+	replaced := b.workers-b.overdue > maxWorkers
+	if usable && !replaced {
 		w.replied = b.lastReply
 		b.idle = append(b.idle, w)
 	} else {
-		w.wake <- false
+		w.wake <- quit
 		b.workers--
 	}
 }

@@ -16,42 +16,50 @@
 -- 1970), or 1 on a quorum. Otherwise returns -1 if the ticket has the
 -- reservation, and else 0.
 
-local holder = redis.call('GET', KEYS[1])
-local reservation = redis.call('GET', KEYS[2])
-local ticket = ARGV[3]
-local reservedFor, reservedBehind
+local mutex_key, reservation_key, fence_key = KEYS[1], KEYS[2], KEYS[3]
+local token, fence_ttl = ARGV[1], ARGV[2]
+local ticket, reservation_ttl, pause = ARGV[3], ARGV[4], ARGV[5]
+local BUSY, RESERVED = 0, -1
+
+local holder = redis.call('GET', mutex_key)
+local reservation = redis.call('GET', reservation_key)
+local reserved_for, reserved_behind
 if reservation then
-  reservedFor, reservedBehind = string.match(reservation, '^(%d+) (.*)')
+  reserved_for, reserved_behind = string.match(reservation, '^(%d+) (.*)')
 end
-local first = not reservedFor or (ticket and tonumber(ticket) <= tonumber(reservedFor))
+local paused = reserved_for == '0'
+local is_next = not reserved_for or (ticket and tonumber(ticket) <= tonumber(reserved_for))
 
-if holder ~= ARGV[1] then
-  if ticket and first then
-    redis.call('SET', KEYS[2], ticket .. ' ' .. (holder or ''), 'PX', ARGV[4])
-    return -1
+if holder ~= token then
+  if ticket and is_next then
+    redis.call('SET', reservation_key, ticket .. ' ' .. (holder or ''), 'PX', reservation_ttl)
+    return RESERVED
   end
-  return 0
+  return BUSY
 end
 
+-- SET NX has succeeded. Undo it if the key was reserved for another ticket.
 -- If the reservation is newer than the lock, this call can be a delayed copy of
 -- a call that has confirmed the lock. It must then not delete the mutex.
-if not first and reservedFor ~= '0' and reservedBehind ~= holder then
-  redis.call('DEL', KEYS[1])
-  return 0
+local reservation_is_newer = reserved_behind == holder
+if not is_next and not paused and not reservation_is_newer then
+  redis.call('DEL', mutex_key)
+  return BUSY
 end
-if reservedFor and first then
-  redis.call('SET', KEYS[2], '0 ', 'PX', ARGV[5])
+
+if reserved_for and is_next then
+  redis.call('SET', reservation_key, '0 ', 'PX', pause)
 end
-if not KEYS[3] then
+if not fence_key then
   return 1
 end
 
 local time = redis.call('TIME')
 local now = time[1] .. string.sub('00000' .. time[2], -6)
-local previous = tonumber(redis.call('SET', KEYS[3], now, 'PX', ARGV[2], 'GET') or '') or 0
+local previous = tonumber(redis.call('SET', fence_key, now, 'PX', fence_ttl, 'GET') or '') or 0
 local fence = tonumber(now)
 if previous >= fence then
   fence = previous + 1
-  redis.call('SET', KEYS[3], string.format('%.0f', fence), 'PX', ARGV[2])
+  redis.call('SET', fence_key, string.format('%.0f', fence), 'PX', fence_ttl)
 end
 return fence

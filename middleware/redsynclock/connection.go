@@ -39,7 +39,9 @@ func (cr *connector) connect(ctx context.Context) (*connection, error) {
 		o.Dialer = hideSocket(o.Dialer)
 	})
 	conn := &connection{connector: cr, client: client, sender: client}
-	ping, info := redis.NewCmd(ctx, "ping"), redis.NewInfoCmd(ctx, "info", "memory")
+
+	ping := redis.NewCmd(ctx, "ping")
+	info := redis.NewInfoCmd(ctx, "info", "memory")
 	_ = process(ctx, client, []redis.Cmder{ping, info}) // INFO is optional
 	if err := ignoreForbidden(ping.Err()); err != nil {
 		conn.close()
@@ -69,7 +71,8 @@ type connection struct {
 // process stores the results in cmds.
 func (c *connection) process(ctx context.Context, cmds []redis.Cmder) {
 	if n := len(c.connector.hooks()); n != c.senderHooks { // go-redis never removes a hook
-		c.sender, c.senderHooks = c.connector.endpoint.WithHooks(c.client), n
+		c.sender = c.connector.endpoint.WithHooks(c.client)
+		c.senderHooks = n
 	}
 	_ = process(ctx, c.sender, cmds)
 }

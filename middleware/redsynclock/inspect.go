@@ -54,9 +54,12 @@ func (b *backend) Holders(ctx context.Context, keys []string) (map[string]listin
 			return redislist.Read(ctx, srv.client, keys, redisKeys)
 		})
 	})
+
 	for key, h := range holders {
-		switch own := ownToken.MatchString(h.Token); {
-		case h.TTL == 0, !own && !redsyncToken.MatchString(h.Token):
+		own := ownToken.MatchString(h.Token)
+		isMutex := h.TTL != 0 && (own || redsyncToken.MatchString(h.Token))
+		switch {
+		case !isMutex:
 			delete(holders, key)
 		case !own, strings.Contains(key, "}"): // the counter can belong to another lease: see names.fence
 			holders[key] = listing.Holder{Token: h.Token, TTL: h.TTL}

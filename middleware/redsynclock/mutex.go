@@ -40,8 +40,14 @@ type backend struct {
 var _ lockcore.FairBackend = (*backend)(nil)
 
 func newBackend(clients []redis.UniversalClient, c config) *backend {
-	b := &backend{names: names{c.prefix}, backoff: c.backoff, timeout: c.timeout, warnings: &warnings{observer: c.observer}}
+	b := &backend{
+		names:    names{c.prefix},
+		backoff:  c.backoff,
+		timeout:  c.timeout,
+		warnings: &warnings{observer: c.observer},
+	}
 	b.lifetime, b.stop = context.WithCancel(context.Background())
+
 	var pools []redsyncredis.Pool
 	for _, client := range clients {
 		srv := newServer(client, c, b.warnings)
@@ -72,25 +78,31 @@ func (b *backend) mutex(c lockcore.Claim) *redsync.Mutex {
 	)
 }
 
+// Acquire tries the mutex once. lockcore repeats the attempt, with the pauses of Wait.
 func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error) {
 	a := &attempt{backend: b, claim: c}
 	err := asJoined(b.mutex(c).TryLockContext(context.WithValue(ctx, attemptKey{}, a)))
 	if len(a.inFlight) > 0 {
 		b.watchLateAcquire(a, err == nil)
 	}
+
 	if err == nil {
 		return a.fence, nil
 	}
 	if errors.Is(err, redsync.ErrFailed) { // all servers have granted the lock, but it has already expired
 		return 0, lag.Measure(ctx, time.Time{}).Blame(err)
 	}
-	if v := countVotes(err); v.taken > 0 && !b.servers.blockedBy(v.failed) {
-		if a.reserved.Load() {
-			return 0, lockcore.ErrReserved
-		}
+
+	v := countVotes(err)
+	busy := v.taken > 0 && !b.servers.blockedBy(v.failed)
+	switch {
+	case !busy:
+		return 0, b.servers.blame(err)
+	case a.reserved.Load():
+		return 0, lockcore.ErrReserved
+	default:
 		return 0, lock.ErrBusy
 	}
-	return 0, b.servers.blame(err)
 }
 
 // watchLateAcquire repeats the release of a claim if that release may have overtaken the acquire on
@@ -100,6 +112,7 @@ func (b *backend) watchLateAcquire(a *attempt, granted bool) {
 	released := new(atomic.Bool)
 	released.Store(!granted)
 	b.lateAcquires.Store(a.claim.Token, released)
+
 	go func() {
 		for _, finished := range a.inFlight {
 			select {
@@ -108,6 +121,7 @@ func (b *backend) watchLateAcquire(a *attempt, granted bool) {
 				return
 			}
 		}
+
 		b.lateAcquires.Delete(a.claim.Token)
 		if released.Load() {
 			ctx, cancel := context.WithTimeout(b.lifetime, max(b.timeout, replyTimeout))
@@ -123,9 +137,11 @@ func (b *backend) Wait(ctx context.Context, _ string, attempts int, last time.Ti
 
 func (b *backend) Extend(ctx context.Context, c lockcore.Claim) error {
 	err := b.renew(ctx, c)
-	if !b.servers.blockedBy(countVotes(err).taken) {
+	lost := b.servers.blockedBy(countVotes(err).taken)
+	if !lost {
 		return err
 	}
+
 	ctx, cancel := lag.WithTimeout(ctx, b.timeout)
 	defer cancel()
 	// redsync reports a missing key as taken, too.
@@ -141,13 +157,16 @@ func (b *backend) renew(ctx context.Context, c lockcore.Claim) error {
 	if lockcore.IsPatient(ctx) {
 		ctx = withPatience(ctx)
 	}
+
 	mutex := b.mutex(c)
 	if len(b.servers) > 1 {
 		redsync.WithFailFast(true).Apply(mutex)
 		detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.TTL)
-		defer context.AfterFunc(ctx, cancel)() // ctx ends the commands only until renew returns
+		unlink := context.AfterFunc(ctx, cancel)
+		defer unlink() // ctx ends the commands only until renew returns
 		ctx = detached
 	}
+
 	_, err := mutex.ExtendContext(ctx)
 	return asJoined(err)
 }
@@ -156,10 +175,14 @@ func (b *backend) Release(ctx context.Context, c lockcore.Claim) error {
 	if released, ok := b.lateAcquires.Load(c.Token); ok {
 		released.(*atomic.Bool).Store(true)
 	}
+
 	_, err := b.mutex(c).UnlockContext(ctx)
 	err = asJoined(err)
-	switch v := countVotes(err); {
-	case !b.servers.blockedBy(v.taken + v.expired):
+
+	v := countVotes(err)
+	lost := b.servers.blockedBy(v.taken + v.expired)
+	switch {
+	case !lost:
 		return err
 	case v.taken > 0:
 		return lock.ErrStolen
@@ -177,6 +200,12 @@ var (
 
 	//go:embed unreserve.lua
 	unreserveSource string
+)
+
+// The replies of confirm.lua for a key that was not granted. A higher reply is a fence.
+const (
+	replyReserved = -1
+	replyBusy     = 0
 )
 
 // An attempt adds confirm.lua to the round trip of redsync's SET NX. It travels
@@ -198,8 +227,10 @@ type attemptKey struct{}
 // cannot decide that: a command whose reply was lost is repeated, and the
 // repetition fails because the first command succeeded.
 func (a *attempt) send(ctx context.Context, srv *server, name string, set *redis.BoolCmd) (bool, error) {
-	b, c := a.backend, a.claim
+	b := a.backend
+	c := a.claim
 	fenced := len(b.servers) == 1 // independent masters have no common counter
+
 	keys := append(make([]string, 0, 3), name, b.names.reservation(c.Key))
 	if fenced {
 		keys = append(keys, b.names.fence(c.Key))
@@ -215,24 +246,34 @@ func (a *attempt) send(ctx context.Context, srv *server, name string, set *redis
 		confirm = scriptCmd(ctx, "eval", confirmSource, keys, args...)
 		err = srv.send(ctx, name, confirm)
 	}
-	if late, ok := base.As[noReplyError](err); ok && late.inFlight != nil {
-		a.mu.Lock()
-		a.inFlight = append(a.inFlight, late.inFlight)
-		a.mu.Unlock()
-	}
+
+	a.rememberIfInFlight(err)
 	if !fenced && hasCode(err, "NOPERM") && set.Err() == nil {
 		return set.Val(), nil // a quorum needs no access to keys other than the mutex
 	}
 	if err != nil {
 		return false, err
 	}
+
 	reply, err := confirm.Int64()
-	if reply < 0 {
+	if reply == replyReserved {
 		a.reserved.Store(true)
 	} else if fenced {
 		a.fence = uint64(reply)
 	}
-	return reply > 0, err
+	return reply > replyBusy, err
+}
+
+// rememberIfInFlight notes a command that got no reply, but that Redis can still run.
+func (a *attempt) rememberIfInFlight(err error) {
+	late, ok := base.As[noReplyError](err)
+	if !ok || late.inFlight == nil {
+		return
+	}
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.inFlight = append(a.inFlight, late.inFlight)
 }
 
 // Reserve runs confirm.lua without a SET NX, and with a token that holds no mutex. It does nothing
@@ -249,7 +290,7 @@ func (b *backend) Reserve(ctx context.Context, c lockcore.Claim) bool {
 
 	// The holder's attempt has loaded the script. If an error persists, the next attempt reports it.
 	reply, _ := b.servers[0].do(ctx, name, scriptCmd(ctx, "evalsha", confirmHash, keys, args...)).Int64()
-	return reply < 0
+	return reply == replyReserved
 }
 
 func (b *backend) Unreserve(ctx context.Context, key string, ticket lockcore.Ticket) error {
@@ -277,7 +318,8 @@ func (b *backend) Holder(ctx context.Context, key string) (holder string, err er
 // a later holder. The marker lasts for the rest of the current TTL, in which
 // the holder must renew.
 func (b *backend) Interrupt(ctx context.Context, key, token string) error {
-	mutex, marker := b.names.mutex(key), b.names.interrupt(token)
+	mutex := b.names.mutex(key)
+	marker := b.names.interrupt(token)
 	_, err := callAll(b.servers, func(srv *server) (any, error) {
 		left, err := srv.do(ctx, mutex, redis.NewCmd(ctx, "pttl", mutex)).Int64()
 		if err != nil || left <= 0 {

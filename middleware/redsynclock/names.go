@@ -71,7 +71,8 @@ func hashTag(name string) string {
 // slotTags returns one hash tag for each slot.
 var slotTags = sync.OnceValue(func() []string {
 	tags := make([]string, clusterSlots)
-	for i, missing := 0, clusterSlots; missing > 0; i++ {
+	missing := clusterSlots
+	for i := 0; missing > 0; i++ {
 		tag := strconv.Itoa(i)
 		if s := slot(tag); tags[s] == "" {
 			tags[s] = tag

@@ -33,7 +33,7 @@ func (q quorum) err() error {
 // the result is an outage, even if the call to another server has ended with overload.
 func (q quorum) blame(err error) error {
 	if errors.Is(err, lag.ErrOverloaded) && q.blockedBy(countOutages(err)) {
-		return errors.New(err.Error())
+		return errors.New(err.Error()) // the same text, but no longer an ErrOverloaded
 	}
 	return err
 }
@@ -55,6 +55,7 @@ func callAll[T any](q quorum, command func(*server) (T, error)) ([]T, error) {
 		reply, err := command(q[0])
 		return []T{reply}, err
 	}
+
 	var (
 		wg      sync.WaitGroup
 		mu      sync.Mutex
@@ -74,6 +75,7 @@ func callAll[T any](q quorum, command func(*server) (T, error)) ([]T, error) {
 		})
 	}
 	wg.Wait()
+
 	if q.blockedBy(len(errs)) {
 		return nil, q.blame(errors.Join(errs...))
 	}
@@ -89,7 +91,9 @@ func countVotes(err error) (v votes) {
 	case interface{ Unwrap() []error }:
 		for _, part := range err.Unwrap() {
 			p := countVotes(part)
-			v = votes{v.taken + p.taken, v.expired + p.expired, v.failed + p.failed}
+			v.taken += p.taken
+			v.expired += p.expired
+			v.failed += p.failed
 		}
 	case *redsync.ErrTaken:
 		v.taken = len(err.Nodes)

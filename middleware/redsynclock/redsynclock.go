@@ -91,12 +91,14 @@ func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error)
 
 func newLocker(clients []redis.UniversalClient, c config) *Locker {
 	b := newBackend(clients, c)
+
 	timeout := c.timeout
 	if len(clients) > 1 {
 		// If one server hangs, redsync needs time to undo a failed attempt on the others.
 		timeout += timeout / 4
 	}
 	core := lockcore.New(b, lockcore.Config{Name: "redsynclock", Observer: c.observer, Timeout: timeout})
+
 	l := &Locker{core: core, backend: b, expiries: c.watchExpiries(clients[0])}
 	stores.Provide(&l.storeProvider, stores.Redis, func() (stores.Set, error) { return c.openStores(clients, b.observeStores) })
 	stores.ProvideHolder(&l.storeProvider, core.Inspector(b).Holder)
@@ -133,6 +135,7 @@ func checkQuorum(clients []redis.UniversalClient) error {
 	if len(clients) < 3 {
 		errs = append(errs, fmt.Errorf("redsynclock: a quorum needs at least 3 clients, got %d", len(clients)))
 	}
+
 	seen := make(map[string]bool)
 	for i, client := range clients {
 		if base.IsNil(client) {
@@ -165,13 +168,17 @@ func (c config) openStores(clients []redis.UniversalClient, observer lock.Observ
 	if c.prefix != defaultPrefix && c.storePrefix == "" {
 		return stores.Set{}, errors.New(`redsynclock: WithPrefix also needs WithStorePrefix; pass "reqlock:" to keep data that has the default prefix`)
 	}
+
 	opts := []redislock.Option{
-		redislock.WithPrefix(cmp.Or(c.storePrefix, "reqlock:")), redislock.WithObserver(observer), redislock.WithRestartGrace(0),
+		redislock.WithPrefix(cmp.Or(c.storePrefix, "reqlock:")),
+		redislock.WithObserver(observer),
+		redislock.WithRestartGrace(0),
 		redisconn.WithGroup[redislock.Option](c.endpoints),
 	}
 	if c.timeout != defaultTimeout {
 		opts = append(opts, redislock.WithTimeout(c.timeout))
 	}
+
 	var owner *redislock.Locker
 	var err error
 	if len(clients) == 1 {
@@ -182,6 +189,7 @@ func (c config) openStores(clients []redis.UniversalClient, observer lock.Observ
 	if err != nil {
 		return stores.Set{}, fmt.Errorf("redsynclock: create the stores: %w", err)
 	}
+
 	set, err := stores.Open(owner)
 	set.Closer = owner
 	return set, err

@@ -31,10 +31,18 @@ type server struct {
 
 func newServer(client redis.UniversalClient, c config, w *warnings) *server {
 	w.checkClient(client)
-	srv := &server{name: "Redis", client: client, transport: newTransport(client, c.timeout, c.endpoints, w), names: names{c.prefix}, timeout: c.timeout}
+
+	srv := &server{
+		name:      "Redis",
+		client:    client,
+		transport: newTransport(client, c.timeout, c.endpoints, w),
+		names:     names{c.prefix},
+		timeout:   c.timeout,
+	}
 	if addr := address(client); addr != "" {
 		srv.name += " at " + addr
 	}
+
 	srv.outage = &outage{server: srv.name, observer: c.observer}
 	srv.health = lockcore.NewHealth(srv.name, srv.outage.observe, c.timeout, srv.probe)
 	return srv
@@ -56,14 +64,19 @@ func address(client redis.UniversalClient) string {
 // probe opens the circuit breaker only if no command can succeed. A full server
 // still renews and releases locks, and a Cluster has other shards.
 func (srv *server) probe(ctx context.Context) error {
-	if c, ok := srv.transport.(*cluster); !ok || !c.hasSlotMap.Load() {
-		if err := srv.transport.send(ctx, "", []redis.Cmder{redis.NewCmd(ctx, "ping")}); ignoreForbidden(err) != nil {
+	c, isCluster := srv.transport.(*cluster)
+	hasOtherShards := isCluster && c.hasSlotMap.Load()
+	if !hasOtherShards {
+		err := srv.transport.send(ctx, "", []redis.Cmder{redis.NewCmd(ctx, "ping")})
+		if ignoreForbidden(err) != nil {
 			return fmt.Errorf("%s: %w", srv.name, err)
 		}
 	}
+
 	if failed := srv.failedWrite.Load(); failed != nil {
 		name := srv.names.probe(*failed)
-		if srv.transport.send(ctx, name, []redis.Cmder{redis.NewCmd(ctx, "set", name, "", "xx")}) != nil {
+		emptyWrite := redis.NewCmd(ctx, "set", name, "", "xx")
+		if err := srv.transport.send(ctx, name, []redis.Cmder{emptyWrite}); err != nil {
 			return lockcore.ErrPartialOutage
 		}
 	}
@@ -88,30 +101,39 @@ func (srv *server) send(ctx context.Context, name string, cmds ...redis.Cmder) e
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+
 	if srv.inQuorum && !patient { // ctx includes a margin: see newLocker
 		var cancel context.CancelFunc
 		ctx, cancel = lag.WithTimeout(ctx, srv.timeout)
 		defer cancel()
 	}
-	writes, start := cmds[0].Name() == "set", time.Now()
+
+	writes := cmds[0].Name() == "set"
+	start := time.Now()
 	err := srv.transport.send(ctx, name, cmds)
-	switch {
-	case err == nil, hasCode(err, "NOSCRIPT"):
+
+	serverWorks := err == nil || hasCode(err, "NOSCRIPT")
+	if serverWorks {
 		if writes {
 			srv.failedWrite.Store(nil)
 		}
 		if !patient || time.Since(start) < srv.timeout { // otherwise other calls would still time out
 			srv.health.Succeeded(ctx)
 		}
-	case errors.Is(err, context.Canceled):
-	case patient && ctx.Err() != nil: // the attempts beside this one can tell an outage from overload
-	default:
-		if writes {
-			srv.failedWrite.Store(&name)
-		}
-		err = fmt.Errorf("%s: %w", srv.name, err)
-		srv.health.Failed(ctx, err)
+		return err
 	}
+
+	// The end of a patient call proves no outage. The ordinary attempts can tell one from overload.
+	callerGaveUp := errors.Is(err, context.Canceled) || (patient && ctx.Err() != nil)
+	if callerGaveUp {
+		return err
+	}
+
+	if writes {
+		srv.failedWrite.Store(&name)
+	}
+	err = fmt.Errorf("%s: %w", srv.name, err)
+	srv.health.Failed(ctx, err)
 	return err
 }
 
@@ -132,7 +154,8 @@ type mutexClient struct {
 
 func (c mutexClient) SetNX(ctx context.Context, name string, token any, ttl time.Duration) *redis.BoolCmd {
 	set := redis.NewBoolCmd(ctx, "set", name, token, "px", ttl.Milliseconds(), "nx")
-	return redis.NewBoolResult(ctx.Value(attemptKey{}).(*attempt).send(ctx, c.server, name, set))
+	a := ctx.Value(attemptKey{}).(*attempt)
+	return redis.NewBoolResult(a.send(ctx, c.server, name, set))
 }
 
 func (c mutexClient) EvalSha(ctx context.Context, hash string, keys []string, args ...any) *redis.Cmd {

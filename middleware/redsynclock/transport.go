@@ -56,7 +56,14 @@ func newTransport(client redis.UniversalClient, timeout time.Duration, endpoints
 		}
 	case *redis.ClusterClient:
 		if hooks := redisconn.HooksOf(client); hooks != nil {
-			return &cluster{client: client, hooks: hooks, direct: newDirect(client, timeout), timeout: timeout, newBatcher: open, shards: make(map[string]*shard)}
+			return &cluster{
+				client:     client,
+				hooks:      hooks,
+				direct:     newDirect(client, timeout),
+				timeout:    timeout,
+				newBatcher: open,
+				shards:     make(map[string]*shard),
+			}
 		}
 	}
 	return newDirect(client, timeout)
@@ -83,6 +90,7 @@ func (d *direct) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
 	for _, cmd := range cmds {
 		cmd.SetStepCount(1) // otherwise a Cluster client asks for it with COMMAND, which an ACL can forbid
 	}
+
 	start := time.Now()
 	_, err := await(ctx, func(ctx context.Context) (struct{}, error) {
 		err := process(ctx, d.client, cmds)
@@ -91,6 +99,7 @@ func (d *direct) send(ctx context.Context, _ string, cmds []redis.Cmder) error {
 		}
 		return struct{}{}, err
 	})
+
 	if abandoned, ok := err.(noReplyError); ok {
 		return noReplyError{noReplyCause(ctx, *d.lateReply.Load()), abandoned.inFlight}
 	}
@@ -125,6 +134,7 @@ func await[T any](ctx context.Context, command func(context.Context) (T, error))
 		defer cancel()
 		reply, err = command(ctx)
 	}()
+
 	select {
 	case <-done:
 	case <-ctx.Done():
@@ -226,11 +236,16 @@ func (c *cluster) send(ctx context.Context, name string, cmds []redis.Cmder) err
 	if err != nil {
 		return err
 	}
+
 	if len(c.hooks()) > 0 { // These hooks run before a master is chosen, and can change the keys.
 		err = c.direct.send(ctx, name, cmds)
-	} else if err = s.send(ctx, name, cmds); hasCode(err, "MOVED", "ASK", "TRYAGAIN") {
-		return c.direct.send(ctx, name, cmds)
+	} else {
+		err = s.send(ctx, name, cmds)
+		if redirected := hasCode(err, "MOVED", "ASK", "TRYAGAIN"); redirected {
+			return c.direct.send(ctx, name, cmds)
+		}
 	}
+
 	if needsNewConnection(err) && err != errSilentShard {
 		c.client.ReloadState(ctx) // otherwise go-redis can miss a failover for a minute
 	}
@@ -254,6 +269,7 @@ func (c *cluster) shardOf(master *redis.Client) (*shard, error) {
 	if c.shards == nil {
 		return nil, redis.ErrClosed
 	}
+
 	addr := master.Options().Addr
 	s := c.shards[addr]
 	if s == nil {
