@@ -39,6 +39,7 @@ func startBackend(w *workers, db *database, c config) (*backend, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	b := &backend{
 		renewer:    renewer,
 		renewals:   startBatcher(w, db, newGate(1).paced(renewalPause), renewer.extend),
@@ -55,6 +56,7 @@ func startBackend(w *workers, db *database, c config) (*backend, error) {
 		reserves:   startBatcher(w, db, newGate(1), table.reservationWriter(reserveSQL)),
 		unreserves: startBatcher(w, db, newGate(1), table.reservationWriter(unreserveSQL)),
 	}
+
 	w.start(renewer.connectEarly)
 	w.start(b.listener.run)
 	w.start(func(ctx context.Context) { sweepPeriodically(ctx, b.expireLeases) })
@@ -71,6 +73,7 @@ func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error)
 	if !granted {
 		return 0, b.reserveAfterAttempt(ctx, c)
 	}
+
 	base.TrySend(b.renewer.granted, struct{}{})
 	b.useReservation(ctx, c)
 	if g.tookOver {
@@ -212,7 +215,9 @@ func newListener(db *database) *listener {
 // subscribe returns a channel that receives a value when the key may be free.
 func (l *listener) subscribe(key string) (released <-chan struct{}, listening bool) {
 	base.TrySend(l.needed, struct{}{})
-	payload, waiter := hex.EncodeToString(lockID(key)), make(chan struct{}, 1)
+	payload := hex.EncodeToString(lockID(key))
+	waiter := make(chan struct{}, 1)
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.waiters[payload] = waiter
@@ -232,8 +237,12 @@ func (l *listener) run(ctx context.Context) {
 	case <-ctx.Done():
 		return
 	}
+
 	for {
-		if err := l.listen(ctx); errors.Is(err, errPooler) || !base.Sleep(ctx, base.Jitter(listenRetry)) {
+		if err := l.listen(ctx); errors.Is(err, errPooler) {
+			return
+		}
+		if !base.Sleep(ctx, base.Jitter(listenRetry)) {
 			return
 		}
 	}

@@ -43,25 +43,31 @@ type call[A, R any] struct {
 
 func startBatcher[A, R any](w *workers, db *database, enter gate, execute func(context.Context, []A) (R, error)) *batcher[A, R] {
 	b := &batcher[A, R]{db: db, execute: execute, calls: make(chan *call[A, R], maxBatch), stopped: w.lifetime.Done()}
-	w.start(func(ctx context.Context) {
-		for {
-			select {
-			case first := <-b.calls:
-				leave, err := enter(ctx)
-				if err != nil {
-					return
-				}
-				batch := b.fill(first)
-				w.start(func(ctx context.Context) {
-					defer leave()
-					b.run(ctx, batch)
-				})
-			case <-ctx.Done():
-				return
-			}
-		}
-	})
+	w.start(func(ctx context.Context) { b.dispatch(ctx, w, enter) })
 	return b
+}
+
+// dispatch starts a batch whenever a call waits and the gate opens, until ctx is done.
+func (b *batcher[A, R]) dispatch(ctx context.Context, w *workers, enter gate) {
+	for {
+		var first *call[A, R]
+		select {
+		case first = <-b.calls:
+		case <-ctx.Done():
+			return
+		}
+
+		leave, err := enter(ctx)
+		if err != nil {
+			return
+		}
+
+		batch := b.fill(first)
+		w.start(func(ctx context.Context) {
+			defer leave()
+			b.run(ctx, batch)
+		})
+	}
 }
 
 // do returns the result of the batch that includes argument. The caller must not modify it.
@@ -86,12 +92,18 @@ func (b *batcher[A, R]) doSized(ctx context.Context, argument A, bytes int) (res
 		timeout, cancel = lag.WithTimeout(timeout, b.db.timeout)
 		defer cancel()
 	}
+
 	c := &call[A, R]{argument: argument, bytes: max(bytes, minCallBytes), done: make(chan struct{})}
 	b.waiting.Add(int64(c.bytes))
 	defer b.dequeue(c)
-	for queue, expired, start := b.calls, timeout.Done(), time.Now(); ; queue = nil {
+
+	queue := b.calls
+	expired := timeout.Done()
+	start := time.Now()
+	for {
 		select {
 		case queue <- c:
+			queue = nil // the call is queued only once
 		case <-c.done:
 			return c.result, c.err
 		case <-expired:
@@ -103,7 +115,7 @@ func (b *batcher[A, R]) doSized(ctx context.Context, argument A, bytes int) (res
 			if b.dequeue(c) {
 				return result, errOverloaded
 			}
-			expired = nil
+			expired = nil // the call is in a batch, so it waits for its reply
 		case <-ctx.Done():
 			return b.giveUp(ctx, c, start)
 		case <-b.stopped:
@@ -143,13 +155,17 @@ func (b *batcher[A, R]) dequeue(c *call[A, R]) bool {
 // fill returns the next batch. It takes only calls that were queued when it began, and skips
 // the abandoned ones. A batch therefore has at most one attempt to acquire each key.
 func (b *batcher[A, R]) fill(first *call[A, R]) (batch []*call[A, R]) {
-	for c, bytes, left := first, 0, len(b.calls); ; c, left = <-b.calls, left-1 {
-		if b.dequeue(c) {
-			batch, bytes = append(batch, c), bytes+c.bytes
+	c := first
+	bytes := 0
+	for left := len(b.calls); ; left-- {
+		if stillWaiting := b.dequeue(c); stillWaiting {
+			batch = append(batch, c)
+			bytes += c.bytes
 		}
 		if bytes >= maxBatchBytes || left == 0 {
 			return batch
 		}
+		c = <-b.calls
 	}
 }
 

@@ -74,13 +74,19 @@ type database struct {
 // The caller must cancel lifetime before it calls close.
 func newDatabase(lifetime context.Context, application *pgxpool.Pool, size int32, options config) (*database, error) {
 	c := application.Config()
-	c.MaxConns, c.MinConns, c.MinIdleConns = size, 0, 0
+	c.MaxConns = size
+	c.MinConns = 0
+	c.MinIdleConns = 0
 	c.ConnConfig.ConnectTimeout = cmp.Or(c.ConnConfig.ConnectTimeout, connectTimeout)
 	c.ShouldPing = func(context.Context, pgxpool.ShouldPingParams) bool { return false } // withConn retries instead
 
 	// These hooks expect the context of one request, but a batch serves many requests.
 	//lint:ignore SA1019 applications still set BeforeAcquire
-	c.BeforeAcquire, c.PrepareConn, c.AfterRelease, c.ConnConfig.Tracer = nil, nil, nil, nil
+	c.BeforeAcquire = nil
+	c.PrepareConn = nil
+	c.AfterRelease = nil
+	c.ConnConfig.Tracer = nil
+
 	c.ConnConfig.OnNotification = nil // a handler would take the listener's notifications
 	// The application's handler can wait for the server after a timeout.
 	c.ConnConfig.BuildContextWatcherHandler = func(conn *pgconn.PgConn) ctxwatch.Handler {
@@ -136,6 +142,7 @@ func (db *database) report(ctx context.Context, s statement, err error) {
 		return
 	}
 	failed := err != nil && !isLockTimeout(err)
+
 	db.mu.Lock()
 	if failed {
 		db.lastFailure = time.Now()
@@ -147,6 +154,7 @@ func (db *database) report(ctx context.Context, s statement, err error) {
 	}
 	works := !db.refusesInserts
 	db.mu.Unlock()
+
 	if failed {
 		db.health.Failed(ctx, err)
 	} else if works {

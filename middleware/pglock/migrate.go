@@ -55,6 +55,7 @@ func Migrate(ctx context.Context, pool *pgxpool.Pool, opts ...Option) error {
 	if err != nil {
 		return err
 	}
+
 	// A stricter isolation level would hide the work of the previous holder of the lock.
 	err = pgx.BeginTxFunc(ctx, pool, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock($1)", migrationLock); err != nil {
@@ -65,6 +66,7 @@ func Migrate(ctx context.Context, pool *pgxpool.Pool, opts ...Option) error {
 		}
 		return applyMigrations(ctx, tx)
 	})
+
 	if sqlState(err) == insufficientPrivilege {
 		_, unusable := pool.Exec(ctx, fmt.Sprintf(checkTablesSQL, c.table("reqlock_locks"), c.table("reqlock_records")))
 		if unusable == nil {
@@ -107,11 +109,13 @@ func applyMigrations(ctx context.Context, tx pgx.Tx) error {
 	if err != nil {
 		return err
 	}
+
 	rows, _ := tx.Query(ctx, "SELECT name FROM reqlock_migrations") // CollectRows returns the error
 	applied, err := pgx.CollectRows(rows, pgx.RowTo[string])
 	if err != nil {
 		return err
 	}
+
 	names, err := fs.Glob(Migrations(), "*.sql")
 	if err != nil {
 		return err

@@ -71,22 +71,26 @@ func New(pool *pgxpool.Pool, opts ...Option) (*Locker, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	w := newWorkers()
 	db, err := newDatabase(w.lifetime, pool, lockConns, c)
 	if err != nil {
 		return nil, err
 	}
+
 	l := &Locker{db: db, workers: w}
 	stores.Provide(&l.storeProvider, stores.PostgreSQL, func() (stores.Set, error) {
 		store, err := NewStore(pool, opts...)
 		return stores.Set{Records: store, Closer: store}, err
 	})
+
 	l.backend, err = startBackend(l.workers, db, c)
 	if err != nil {
 		w.stop()
 		db.close()
 		return nil, err
 	}
+
 	l.core = lockcore.New(l.backend, lockcore.Config{Name: "pglock", Observer: c.observer, Timeout: c.timeout})
 	stores.ProvideHolder(&l.storeProvider, func(ctx context.Context, key string) (listing.Holder, error) {
 		row, err := l.backend.read(ctx, key)

@@ -72,7 +72,9 @@ func (r *renewer) extend(ctx context.Context, batch []renewal) (tokens []string,
 		claims[i] = call.claim
 	}
 	s, args := r.table.extendStatement(claims)
-	db, start := r.table.db, time.Now()
+
+	db := r.table.db
+	start := time.Now()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	go func() {
@@ -99,6 +101,7 @@ func (r *renewer) extend(ctx context.Context, batch []renewal) (tokens []string,
 	if retry {
 		r.pool.Reset()
 	}
+
 	// If the statement is slow, or another connection can cure its error, a further attempt decides
 	// whether there is an outage.
 	slow := time.Since(start) > s.timeout

@@ -71,6 +71,7 @@ func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	w := newWorkers()
 	db, err := newDatabase(w.lifetime, pool, int32(c.storeConns), c)
 	if err != nil {
@@ -83,6 +84,7 @@ func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 		table:         recordTable{db: db, name: c.table("reqlock_records"), schema: schema},
 		workers:       w,
 	}
+
 	// Each step of a request waits while a later step has a backlog.
 	anyConn := newGate(c.storeConns)
 	s.results = startBatcher(s.workers, db, anyConn, s.table.put)
@@ -90,6 +92,7 @@ func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 	s.claims = startBatcher(s.workers, db, newWork, s.table.put)
 	s.singles = startBatcher(s.workers, db, newWork, s.table.put)
 	s.reads = startBatcher(s.workers, db, newWork.unless(s.claims.backlogged), s.table.get)
+
 	s.workers.start(func(ctx context.Context) {
 		sweepPeriodically(ctx, func(ctx context.Context) int {
 			leave, err := newWork(ctx)
@@ -185,12 +188,16 @@ func (s *Store) put(ctx context.Context, queue *changeBatcher, c *change) (store
 	bytes := len(c.Data)
 	timeout, cancel := lag.WithTimeout(context.Background(), s.table.db.timeout)
 	defer cancel()
-	for attempts, start := 1, time.Now(); ctx.Err() == nil; attempts++ {
+
+	start := time.Now()
+	for attempts := 1; ctx.Err() == nil; attempts++ {
 		// If a cancelled Claim returned early, its Drop could overtake it.
 		results, err := queue.doSized(context.WithoutCancel(ctx), c, bytes)
 		switch result := results[c]; {
 		case isLockTimeout(err) && queue != s.singles:
-			queue, bytes = s.singles, maxBatchBytes // any row of the batch can be the cause
+			// Any row of the batch can be the cause, so c gets a batch of its own.
+			queue = s.singles
+			bytes = maxBatchBytes
 		case isLockTimeout(err), result == changeLocked:
 			if attempts > 1 && time.Since(start) > lockedRowWait {
 				return false, storeError(ctx, errRowLocked)

@@ -129,6 +129,7 @@ func (t recordTable) put(ctx context.Context, changes []*change) (map[*change]ch
 	if err := t.schema.lookUp(ctx); err != nil {
 		return nil, err
 	}
+
 	results := make(map[*change]changeResult, len(changes))
 	byID := make(map[string]*change, len(changes))
 	var ids, data, takeovers [][]byte
@@ -140,18 +141,24 @@ func (t recordTable) put(ctx context.Context, changes []*change) (map[*change]ch
 			continue
 		}
 		byID[string(c.id)] = c
-		ids, states, data = append(ids, c.id), append(states, string(c.state)), append(data, []byte(c.Data))
-		fences, keeps = append(fences, int64(c.Fence)), append(keeps, c.Keep.Microseconds())
+
+		ids = append(ids, c.id)
+		states = append(states, string(c.state))
+		data = append(data, []byte(c.Data))
+		fences = append(fences, int64(c.Fence))
+		keeps = append(keeps, c.Keep.Microseconds())
 		if c.Over {
 			takeovers = append(takeovers, c.id)
 		}
 	}
+
 	type row struct {
 		ID     []byte
 		Stored bool
 	}
 	s := statement{settings: byIndex + "," + durable, sql: fmt.Sprintf(putRecordsSQL, t.name), inserts: true}
 	rows, err := collect(ctx, t.db, s, pgx.RowToStructByPos[row], ids, states, fences, data, keeps, takeovers)
+
 	for _, r := range rows {
 		result := changeLocked
 		if r.Stored {

@@ -116,10 +116,13 @@ func (t lockTable) scanStatement(settings, sql string) statement {
 // acquire returns the grants by token.
 func (t lockTable) acquire(ctx context.Context, claims []lockcore.Claim) (grants map[string]grant, err error) {
 	ids, tokens, ttls := claimArrays(claims)
-	keys, tickets := make([][]byte, len(claims)), make([]int64, len(claims))
+	keys := make([][]byte, len(claims))
+	tickets := make([]int64, len(claims))
 	for i, c := range claims {
-		keys[i], tickets[i] = []byte(c.Key), int64(c.Ticket)
+		keys[i] = []byte(c.Key)
+		tickets[i] = int64(c.Ticket)
 	}
+
 	s := t.statement(byIndex+","+durable, acquireSQL)
 	s.inserts = true
 	err = t.db.query(ctx, s, func(rows pgx.Rows) error {
@@ -169,7 +172,8 @@ func (t lockTable) read(ctx context.Context, claims []lockcore.Claim) (held map[
 		var r lockRow
 		var age, ttl int64
 		_, err := pgx.ForEachRow(rows, []any{&id, &r.Token, &r.Fence, &r.interrupted, &r.contended, &age, &ttl}, func() error {
-			r.Age, r.TTL = time.Duration(max(age, 0))*time.Microsecond, time.Duration(max(ttl, 0))*time.Microsecond
+			r.Age = time.Duration(max(age, 0)) * time.Microsecond
+			r.TTL = time.Duration(max(ttl, 0)) * time.Microsecond
 			held[string(id)] = r
 			return nil
 		})
@@ -180,7 +184,9 @@ func (t lockTable) read(ctx context.Context, claims []lockcore.Claim) (held map[
 
 func claimArrays(claims []lockcore.Claim) (ids [][]byte, tokens []string, ttls []int64) {
 	for _, c := range claims {
-		ids, tokens, ttls = append(ids, lockID(c.Key)), append(tokens, c.Token), append(ttls, c.TTL.Microseconds())
+		ids = append(ids, lockID(c.Key))
+		tokens = append(tokens, c.Token)
+		ttls = append(ttls, c.TTL.Microseconds())
 	}
 	return ids, tokens, ttls
 }
@@ -248,7 +254,9 @@ func (t lockTable) reservationWriter(sql string) func(context.Context, []lockcor
 		var ids [][]byte
 		var tickets, ttls []int64
 		for _, c := range claims {
-			ids, tickets, ttls = append(ids, reservationID(c.Key)), append(tickets, int64(c.Ticket)), append(ttls, c.TTL.Microseconds())
+			ids = append(ids, reservationID(c.Key))
+			tickets = append(tickets, int64(c.Ticket))
+			ttls = append(ttls, c.TTL.Microseconds())
 		}
 		return collect(ctx, t.db, s, pgx.RowTo[[]byte], ids, tickets, ttls)
 	}

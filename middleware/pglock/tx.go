@@ -68,9 +68,14 @@ func (tx transaction) Write(ctx context.Context, store records.Store, w records.
 	if err != nil {
 		return err
 	}
-	if err := tx.pinLease(ctx, schema, w); err != nil || w.ID.Name == "" {
+
+	if err := tx.pinLease(ctx, schema, w); err != nil {
 		return err
 	}
+	if w.ID.Name == "" {
+		return nil // the request has no record
+	}
+
 	var open, saved bool
 	err = tx.queryRow(ctx, fmt.Sprintf(saveRecordSQL, schema), recordID(w.ID), int64(w.Fence), []byte(w.Data), w.Keep.Microseconds()).Scan(&open, &saved)
 	switch {
