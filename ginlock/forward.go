@@ -76,7 +76,7 @@ func (w *writer) endForward(c *gin.Context) {
 type client struct {
 	gin.ResponseWriter
 	mu     sync.Mutex // held during each of those calls, and for a whole pause
-	paused bool       // whether a pause holds mu; used only on the handlers' goroutine
+	paused bool       // whether a pause holds mu
 }
 
 // beginForwardPause reserves gin's writer for the handlers' goroutine. It waits for a call in

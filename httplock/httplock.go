@@ -6,8 +6,8 @@
 // [New]:
 //
 //	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
-//	guard := httplock.New(locks, key, middleware.WithWait(3*time.Second))
-//	mux.Handle("POST /sessions/{session}/messages", guard(chat))
+//	guarded := httplock.New(locks, key, middleware.WithWait(3*time.Second))
+//	mux.Handle("POST /sessions/{session}/messages", guarded(chat))
 //
 // Package [middleware] describes the options, the stages of a request, and the position of the
 // guard among other middleware.

@@ -134,7 +134,7 @@ func Pattern(r *http.Request) (string, error) {
 // "/sessions/{session}". It works only after the router has matched the request. gin matches
 // before it runs any middleware. With a ServeMux, wrap the route's handler and not the mux:
 //
-//	mux.Handle("POST /sessions/{session}/messages", guard(chat)) // and not guard(mux)
+//	mux.Handle("POST /sessions/{session}/messages", guarded(chat)) // and not guarded(mux)
 //
 // The value is unescaped, also under chi and echo. The exception is a gin engine with UseRawPath
 // on and UnescapePathValues off. Its values stay escaped, so "%2F" and "%2f" are two keys.

@@ -14,7 +14,7 @@
 //
 // For a chat, a payment or a webhook, start with package
 // [github.com/reqlock/reqlock/middleware/preset], which builds a complete Guard. The manual starts
-// at https://github.com/reqlock/reqlock/blob/main/docs/reference/guard.md.
+// at https://github.com/reqlock/reqlock/blob/main/docs/guides/locking.md.
 //
 // # Options
 //

@@ -44,8 +44,8 @@ func noProtection(mux *http.ServeMux, _ *redislock.Locker, chat http.Handler) er
 }
 
 func lockAlone(mux *http.ServeMux, locks *redislock.Locker, chat http.Handler) error {
-	guard := httplock.New(locks, userKey, middleware.WithWait(userTimeout), middleware.WithOutageWait(outageWait))
-	mux.Handle("POST /chat", guard(chat))
+	guarded := httplock.New(locks, userKey, middleware.WithWait(userTimeout), middleware.WithOutageWait(outageWait))
+	mux.Handle("POST /chat", guarded(chat))
 	return nil
 }
 

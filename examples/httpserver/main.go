@@ -97,9 +97,9 @@ func main() {
 
 func newHandler(locks lock.Locker, outageWait time.Duration) http.Handler {
 	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
-	guard := httplock.New(locks, key, middleware.WithOutageWait(outageWait))
+	guarded := httplock.New(locks, key, middleware.WithOutageWait(outageWait))
 	mux := http.NewServeMux()
-	mux.Handle("POST /orders/{order}/pay", guard(http.HandlerFunc(pay)))
+	mux.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(pay)))
 	return mux
 }
 

@@ -2,7 +2,7 @@
 // one process. It does not exclude other processes.
 //
 //	locks := memlock.New()
-//	guard := httplock.New(locks, keyfuncs.Header("X-User-ID"))
+//	guarded := httplock.New(locks, keyfuncs.Header("X-User-ID"))
 //
 // The presets and the For constructors of join, replay, resume and quota accept this Locker,
 // and then keep their data in memory too.

@@ -12,7 +12,7 @@
 //	if err != nil {
 //		return err
 //	}
-//	guard := httplock.New(locks, key, middleware.WithQuota(budget))
+//	guarded := httplock.New(locks, key, middleware.WithQuota(budget))
 //
 // Before its handler runs, a request reserves from all its limits or from none. If a limit is
 // exceeded, the request gets 429. When the handler returns, the usage that the response reports
