@@ -9,7 +9,8 @@ package ginlock
 //  1. beginForward puts the outer guard's writer back.
 //  2. endForward passes the header to the outer guards, and pauses their writes to the client.
 //     With WithJoin, those writes come from another goroutine, and would race with gin's commit.
-//  3. endForwardPause lets the writes continue.
+//  3. endForwardPause lets the writes continue, at the latest when the forwarding route's handlers
+//     have returned.
 
 import (
 	"net/http"

@@ -12,8 +12,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// A plain request calls Locker.Acquire once, with the time of WithWait. Each function on the way
-// to that call adds one concern, and otherwise passes the options on unchanged:
+// In the simplest case, a request calls Locker.Acquire once, with the time of WithWait. Each function
+// on the way to that call adds one concern, and otherwise passes the options on unchanged:
 //
 //	acquire         uses the lease of an outer guard, or starts a new hold
 //	takeKey         waits again if a duplicate must queue for the key
@@ -99,11 +99,17 @@ func (req *request) beginHold(lease lock.Lease) {
 }
 
 // takeKey waits for the key as o specifies. Two kinds of duplicates are refused before they have
-// used the time of WithWait, and then queue like any other request.
+// used the time of WithWait, and then queue like any other request:
+//
+//	request                          first wait               second wait
+//	ordinary                         WithWait                 none
+//	interrupting                     WithInterrupt's grace    none
+//	retry of a running attempt       0                        WithWait, if that attempt may be gone
+//	duplicate that cannot follow     until it is recognised   the rest of WithWait
 func (req *request) takeKey(ctx context.Context, o lock.Options) (lock.Lease, error) {
 	g := req.guard
 	fullWait := g.acquire.Wait
-	started := req.elapsed()
+	elapsedBefore := req.elapsed()
 	lease, err := req.waitForKey(ctx, o)
 
 	// A retry has not waited, because it expected its earlier attempt to hold the key. If that
@@ -122,7 +128,7 @@ func (req *request) takeKey(ctx context.Context, o lock.Options) (lock.Lease, er
 	if base.Is[*lock.SameError](err) && !req.canFollowAcross() {
 		req.waited = true
 		o.Except = []string{lock.AnyRun}
-		deadline := req.arrived.Add(started + fullWait)
+		deadline := req.arrived.Add(elapsedBefore + fullWait)
 		lease, err = req.waitForKey(ctx, o.WaitUntil(deadline))
 	}
 	return lease, err

@@ -153,7 +153,7 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 //
 //  1. releaseSlot, so that the next request for a slot does not wait for the stores.
 //  2. endResponse, which can write the last bytes. The record must include them.
-//  3. storeRecord, concurrently with the settlement that endResponse has started.
+//  3. storeRecord. The settlement of the quota, which endResponse starts, can run concurrently.
 //  4. awaitQuota, which waits for that settlement.
 //  5. releaseSlot, for a request that ended before its handler.
 //  6. stream.close, which waits for the end of the log.

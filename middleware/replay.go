@@ -216,6 +216,8 @@ func (req *request) replayed(err error) outcome {
 
 // refreshEntry reads the record again and updates entry.claimed, because an equal request can have
 // claimed or written the record since lookUp. If the store fails, a record may exist.
+//
+// The guard calls it before it rejects a request for its quota, because a retry costs nothing.
 func (req *request) refreshEntry() (recordMayExist bool) {
 	if req.entry == nil {
 		return false
@@ -351,7 +353,7 @@ func (req *request) locateEarlierAttempt(ctx context.Context) attemptState {
 			return attemptMayBeGone
 		case holder.Fence > req.entry.claimFence:
 			return attemptReplaced
-		case holder.Fence != 0:
+		case holder.Fence != 0: // the key has had no holder after the claim
 			return attemptHoldsKey
 		}
 	}

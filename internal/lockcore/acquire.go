@@ -221,7 +221,8 @@ func (l *Locker) leadAttempt(ctx context.Context, c *caller) (ls *lease, err err
 }
 
 // attemptInSingleflight makes the contender's attempt as the key's one call in flight. Callers that
-// the local queue rejects wait for that call in shareAttempt, instead of sending their own.
+// the local queue rejects wait for that call in shareAttempt, instead of sending their own. They
+// need only its error, to distinguish an outage from a busy key.
 func (l *Locker) attemptInSingleflight(ctx context.Context, c *caller) (*lease, error) {
 	for {
 		// The lease is not a result of Do, because the callers that share the call must not get it.

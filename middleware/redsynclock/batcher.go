@@ -263,7 +263,7 @@ func (b *batcher) run(w *worker, delay time.Duration) {
 		w.start(w.overdueAfter(b.connector.timeout))
 		roundTrip(conn, batch)
 		w.watchdog.Stop()
-		b.finishRoundTrip(w, batch, opened)
+		b.finishRoundTrip(w, batch, opened) // sends quit if the connection is broken
 	}
 }
 

@@ -87,7 +87,7 @@ func (s *session) run() {
 	})
 	defer expiry.Stop()
 
-	mu.Lock()
+	mu.Lock() // sendUpdate and sleep unlock it while they wait
 	defer mu.Unlock()
 	for {
 		sent := time.Now()

@@ -115,6 +115,8 @@ if grantable then
     enqueued = true
   end
 
+  -- grant returns nothing if it finds no live waiter. It can also select a token that an earlier
+  -- acquire has queued.
   local new_owner, fence, new_ttl = grant(now_us, token)
   if new_owner == token then
     return {GRANTED, fence}
@@ -158,18 +160,20 @@ local ahead = redis.call('ZRANK', queue_key, token)
 -- An interrupting caller supersedes the older interrupting waiters, and asks the holder to stop.
 -- It spares the calls that have its own work.
 if interrupts then
-  -- Both patterns capture the inbox address and the work: see same_work.lua.
+  -- A token is "<random>.<inbox address>.<work>", with "!" before the work if its call interrupts.
+  -- Both patterns capture the address and the work.
   local interrupting_token = '^%w+%.(%w+)%.!(.*)$'
   local addressed_token = '^%w+%.(%w+)%.!?(.*)$'
   local _, own_work = string.match(token, interrupting_token)
 
+  local tombstone_ms = 10000
   local older = ahead > 0 and redis.call('ZRANGE', queue_key, 0, ahead - 1) or {}
   for _, other in ipairs(older) do
     local address, other_work = string.match(other, interrupting_token)
     local shares_work = other_work ~= '' and other_work == own_work
     if address and not shares_work then
       dequeue(other)
-      add_tombstone(other, 10000, now_us) -- its delayed acquire would interrupt this caller
+      add_tombstone(other, tombstone_ms, now_us) -- its delayed acquire would interrupt this caller
       redis.pcall('PUBLISH', inbox_prefix .. address, other .. ' superseded')
       ahead = ahead - 1
     end

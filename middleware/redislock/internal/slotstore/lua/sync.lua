@@ -1,7 +1,8 @@
 -- Applies one update of a session, removes expired sessions, and grants the free slots. A session
 -- is one process, and a ticket is one request for a slot. The steps are at the end of this file.
 --
--- Update in internal/stores/slotpool describes the arguments, and memory there has the same rules.
+-- Read members.lua first, which defines the stored format. The Go type slotpool.Update describes
+-- the arguments. The in-memory store of that package must follow the same rules as this script.
 --
 -- KEYS[1]      the pool: see members.lua
 -- ARGV[1..11]  see their names below; the TTL and the retention are in ms
@@ -16,9 +17,9 @@
 -- number of slots that the session held after its latest update (-1 if unknown), and the tickets
 -- that other sessions have granted since.
 --
--- The script of release fc3b53a can act on the same pool. Its sessions have no <grants>, it notes no
--- grants, and it ignores parked tenants. So no tenant is parked while such a session exists, and a
--- session gets all its held IDs if <grants> does not add up to its slots.
+-- During a rolling upgrade, the script of version 0.3.0 can act on the same pool. Its sessions have
+-- no <grants>, it notes no grants, and it ignores parked tenants. So no tenant is parked while such a
+-- session exists, and a session gets all its held IDs if <grants> does not add up to its slots.
 
 local APPLIED, STALE = 0, 1
 
