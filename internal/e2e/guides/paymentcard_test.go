@@ -63,7 +63,7 @@ func TestPaymentPageSendsTheCardFromStripeJS(t *testing.T) {
 	b.openWithStripeJS(url, fakeStripeJS)
 	b.hasText("#status", notPaidText)
 	b.until(`!document.querySelector("select")`)
-	b.do(chromedp.KeyEvent("\t\t\t\r")) // The two links come before the card.
+	b.do(chromedp.KeyEvent("\t\r")) // The card is the first field.
 	b.hasText("#status.declined", "Your card number is incomplete.")
 	assert.Empty(t, s.sentCalls())
 
