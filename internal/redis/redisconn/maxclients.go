@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"net"
 	"slices"
 	"sync"
 	"syscall"
@@ -43,13 +44,20 @@ func isRefusal(reply []byte) bool {
 // checkDialError recognises a refusal over TLS, and returns the error to report. A full server closes
 // the connection before the TLS handshake, without a message. A proxy without a server can do the same.
 func (cs *Connections) checkDialError(err error) error {
-	closedByServer := errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
-	if !closedByServer || cs.sentinelsFailed(err) {
+	if !closedDuringHandshake(err) || cs.sentinelsFailed(err) {
 		return err
 	}
 
 	cs.makeRoom()
 	return fullError{err.Error() + ": the server closed a new connection, which over TLS can mean max number of clients reached"}
+}
+
+// closedDuringHandshake reports whether the server has accepted a TCP connection and then closed it.
+func closedDuringHandshake(err error) bool {
+	if failed, ok := base.As[*net.OpError](err); ok && failed.Op == "dial" {
+		return false
+	}
+	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
 }
 
 // sentinelsFailed reports whether a dial has failed before it reached the master. go-redis then joins
