@@ -318,7 +318,7 @@ func (l *Locker) attempt(ctx context.Context, c *caller) (*lease, error) {
 		return nil, l.unavailable(err)
 	}
 
-	l.heat.addGrant(c.key, c.contended())
+	l.heat.addGrant(c)
 
 	ls := newLease(ctx, l, c, claim, fence)
 	started := ls.start(sent)
@@ -350,7 +350,7 @@ func (l *Locker) nextClaim(c *caller) Claim {
 // no more than a single caller.
 type keyState struct {
 	reachable    atomic.Bool  // whether the back end answered the latest attempt
-	servedInARow atomic.Int32 // the number of releases since the queue was empty or another process held the key
+	servedInARow atomic.Int32 // the number of releases since the queue was empty, or since the key returned from another process
 	reservation  atomic.Int64 // the Ticket with which this process has reserved the key, or 0
 
 	// Only the contender uses these fields.

@@ -6,9 +6,11 @@ import (
 	"time"
 )
 
-// The heat of a key is a leaky bucket: each grant adds heat, and the heat drains in real time. A key
-// is therefore hot after a burst of nine contended grants. It stays hot with one contended grant in
-// two seconds, or with four uncontended grants a second.
+// The heat of a key is a leaky bucket: each grant adds heat, and the heat drains in real time until
+// the next caller arrives. A key is therefore hot after a burst of nine contended grants. It stays hot
+// with one contended grant in two seconds, or with four uncontended grants a second.
+//
+// The heat does not drain while a caller waits, because slow handlers can saturate a key with few grants.
 const (
 	contendedHeat   = 2 * time.Second
 	uncontendedHeat = 250 * time.Millisecond
@@ -28,20 +30,21 @@ type heatTable struct {
 }
 
 type heatEntry struct {
-	keyHash uint64
-	coldAt  time.Time // the time at which the heat has drained
+	keyHash   uint64
+	lastGrant time.Time
+	heat      time.Duration // the heat at lastGrant
 }
 
-// addGrant counts a grant. Only a contended grant adds a new key, so that the many uncontended keys
-// of a service do not displace the hot ones.
-func (t *heatTable) addGrant(key string, contended bool) {
+// addGrant counts the grant to c. Only a contended grant adds a new key, so that the many uncontended
+// keys of a service do not displace the hot ones.
+func (t *heatTable) addGrant(c *caller) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	entry, keyHash := t.entryFor(key)
-	heat := entry.heatOf(keyHash)
+	entry, keyHash := t.entryFor(c.key)
+	heat := entry.heatAt(keyHash, c.arrival())
 	switch {
-	case contended:
+	case c.contended():
 		heat += contendedHeat
 	case heat > 0:
 		heat += uncontendedHeat
@@ -49,16 +52,16 @@ func (t *heatTable) addGrant(key string, contended bool) {
 		return
 	}
 
-	entry.keyHash = keyHash
-	entry.coldAt = time.Now().Add(min(heat, maxHeat))
+	*entry = heatEntry{keyHash: keyHash, lastGrant: time.Now(), heat: min(heat, maxHeat)}
 }
 
-func (t *heatTable) isHot(key string) bool {
+// isHot reports whether c waits for a hot key.
+func (t *heatTable) isHot(c *caller) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	entry, keyHash := t.entryFor(key)
-	return entry.heatOf(keyHash) > hotAbove
+	entry, keyHash := t.entryFor(c.key)
+	return entry.heatAt(keyHash, c.arrival()) > hotAbove
 }
 
 func (t *heatTable) entryFor(key string) (entry *heatEntry, keyHash uint64) {
@@ -66,10 +69,12 @@ func (t *heatTable) entryFor(key string) (entry *heatEntry, keyHash uint64) {
 	return &t.entries[keyHash%uint64(len(t.entries))], keyHash
 }
 
-// heatOf returns 0 if the entry belongs to another key.
-func (e *heatEntry) heatOf(keyHash uint64) time.Duration {
+// heatAt returns the heat that is left at a caller's arrival, or 0 if the entry belongs to another key.
+func (e *heatEntry) heatAt(keyHash uint64, arrival time.Time) time.Duration {
 	if e.keyHash != keyHash {
 		return 0
 	}
-	return max(time.Until(e.coldAt), 0)
+
+	drained := max(arrival.Sub(e.lastGrant), 0)
+	return max(e.heat-drained, 0)
 }

@@ -130,7 +130,7 @@ func (l *Locker) keepsOrder(c *caller) bool {
 		return false
 	}
 	callers := int(c.state.servedInARow.Load()) + l.queue.Ahead(c.key)
-	return callers <= maxShortQueue && !l.heat.isHot(c.key)
+	return callers <= maxShortQueue && !l.heat.isHot(c)
 }
 
 // contended reports whether the contender c has found its key held, in this process or in another.

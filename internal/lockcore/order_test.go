@@ -101,6 +101,7 @@ func TestFrequentKeyIsHotUntilItCools(t *testing.T) {
 			first := hold(t, l, lock.Options{})
 			time.AfterFunc(time.Second, func() { assert.NoError(t, first.Release(t.Context())) })
 			require.NoError(t, hold(t, l, lock.Options{Wait: time.Minute}).Release(t.Context()))
+			time.Sleep(time.Second)
 			tickets := s.ticketsOf("Acquire")
 			return tickets[len(tickets)-1] != 0
 		}
@@ -118,6 +119,21 @@ func TestFrequentKeyIsHotUntilItCools(t *testing.T) {
 			require.NoError(t, hold(t, l, lock.Options{}).Release(t.Context()))
 		}
 		assert.True(t, secondCallerHasTicket())
+	})
+}
+
+func TestKeyDoesNotCoolWhileACallerWaits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScript(nil)
+		l := s.open(t, fairScript{s})
+		for round := range 12 {
+			first := hold(t, l, lock.Options{})
+			time.AfterFunc(5*time.Second, func() { assert.NoError(t, first.Release(t.Context())) })
+			require.NoError(t, hold(t, l, lock.Options{Wait: time.Minute}).Release(t.Context()))
+
+			tickets := s.ticketsOf("Acquire")
+			assert.Equal(t, round < 8, tickets[len(tickets)-1] != 0, "round %d", round)
+		}
 	})
 }
 
