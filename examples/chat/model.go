@@ -41,6 +41,7 @@ type model struct {
 
 	// OpenAI's own models need max_completion_tokens, which other servers can ignore or refuse.
 	refusesMaxTokens atomic.Bool
+	hasAnswered      atomic.Bool // whether any call has succeeded
 }
 
 // newModel returns a model that charges each call to the budget of the request's user.
@@ -97,12 +98,17 @@ func (m *model) call(ctx context.Context, messages []message, onSlow func()) (*c
 	}
 
 	// Azure and gateways offer OpenAI's models under any name.
+	maxTokensHasWorked := m.hasAnswered.Load()
 	stream, secondFailure := m.openStream(ctx, m.params(messages, false), onSlow)
-	if secondFailure != nil && !failure.asksForCompletionTokens() {
-		return nil, failure // The name of the limit was not the cause.
-	}
 
-	m.refusesMaxTokens.Store(true)
+	onlyOtherNameWorks := secondFailure == nil && !maxTokensHasWorked
+	switch {
+	case onlyOtherNameWorks, failure.asksForCompletionTokens():
+		log.Printf("using max_completion_tokens from now on (%v)", failure.cause)
+		m.refusesMaxTokens.Store(true)
+	case secondFailure != nil && secondFailure.mayDependOnMaxTokens():
+		return nil, failure // The provider rejects the prompt with both names.
+	}
 	return stream, secondFailure
 }
 
@@ -111,6 +117,7 @@ func (m *model) openStream(ctx context.Context, params openai.ChatCompletionNewP
 	var resp *http.Response
 	stream := m.client.Chat.Completions.NewStreaming(ctx, params, option.WithResponseInto(&resp))
 	if awaitFirstChunk(stream, onSlow) {
+		m.hasAnswered.Store(true)
 		return stream, nil
 	}
 	defer stream.Close()

@@ -16,6 +16,7 @@ const (
 	flagged      = "flagged"   // word that makes a prompt invalid, in any of its messages
 	firewalled   = "DROP"      // word for which a firewall in front of the provider blocks the request
 	sensitive    = "sensitive" // word for which a gateway responds with 500
+	glitch       = "glitch"    // word for which a call with max_tokens gets hiddenReason
 	overflow     = "overflow"  // word in place of which the model sends fullContext as an event
 	refusal      = "I refuse." // text that the model sends in the field for refusals
 	contextBytes = 400         // size of the longest prompt
@@ -31,6 +32,7 @@ var (
 	wrongKey      = modelError{401, `{"error":{"message":"Incorrect API key provided","type":"invalid_request_error","param":null,"code":"invalid_api_key"}}`}
 	invalidPrompt = modelError{400, `{"error":{"message":"Invalid prompt: your prompt was flagged","type":"invalid_request_error","param":null,"code":"invalid_prompt"}}`}
 	serverError   = modelError{500, `{"error":{"message":"The server had an error","type":"server_error"}}`}
+	hiddenReason  = modelError{400, `{"error":{"message":"The provider returned an error"}}`}
 	blocked       = modelError{403, "<h1>Forbidden</h1>"}
 	oldLimit      = modelError{400, `{"error":{"message":"Unsupported parameter: 'max_tokens' is not supported with this model. Use 'max_completion_tokens' instead.","param":"max_tokens","code":"unsupported_parameter"}}`}
 
@@ -71,7 +73,9 @@ func (c modelCall) rejection() *modelError {
 	case c.body.Get("model").Str == "openai-alias" && c.body.Get("max_tokens").Exists():
 		return &oldLimit
 	case c.body.Get("model").Str == "via-gateway" && c.body.Get("max_tokens").Exists():
-		return &modelError{400, `{"error":{"message":"The provider returned an error"}}`}
+		return &hiddenReason
+	case strings.Contains(c.prompt, glitch) && c.body.Get("max_tokens").Exists():
+		return &hiddenReason
 	case strings.Contains(c.prompt, sensitive):
 		return &serverError
 	case len(c.prompt) > contextBytes:

@@ -153,6 +153,22 @@ func TestChatLimitsAnswersWithTheParameterOfTheModel(t *testing.T) {
 	}
 }
 
+func TestChatKeepsALimitThatHasWorked(t *testing.T) {
+	s, p := startChatPod(t, "OPENAI_MODEL=llama3.2", "OPENAI_INPUT_PRICE=0", "OPENAI_OUTPUT_PRICE=0")
+	s.prompts(p, "1", "first")
+	s.prompts(p, "1", glitch)
+	call, _ := s.exchange(p, "2", "other", func(c modelCall) { c.finish("two") })
+	assert.EqualValues(t, 2000, call.body.Get("max_tokens").Int())
+}
+
+func TestChatReportsAnErrorBehindARefusedLimit(t *testing.T) {
+	s, p := startChatPod(t, "OPENAI_MODEL=via-gateway", "OPENAI_INPUT_PRICE=0", "OPENAI_OUTPUT_PRICE=0")
+	assert.Equal(t, http.StatusInternalServerError, p.ask(t, "1", sensitive).StatusCode)
+	s.nextCall()
+	s.nextCall()
+	assert.NotContains(t, p.history(t, "1", "@this"), leftOut)
+}
+
 func TestChatNamesTheFaultOfARequest(t *testing.T) {
 	_, p := startChatPod(t)
 	for body, want := range map[string]string{
