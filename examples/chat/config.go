@@ -125,7 +125,7 @@ func readPrice(variable string) (quota.Micros, error) {
 	}
 
 	if price > 0 && price < 0.001 {
-		log.Printf("warning: %s looks like the price of one token, so the budget will limit nothing: set it to the price of a million tokens", variable)
+		log.Printf("warning: %s looks like the price of one token, so these tokens will be almost free: set it to the price of a million tokens", variable)
 	}
 	return quota.Micros(math.Round(price * 1e6)), nil
 }
