@@ -98,13 +98,13 @@ func (m *model) call(ctx context.Context, messages []message, onSlow func()) (*c
 	}
 
 	// Azure and gateways offer OpenAI's models under any name.
+	log.Printf("calling the model again with max_completion_tokens (%v)", failure.cause)
 	maxTokensHasWorked := m.hasAnswered.Load()
 	stream, secondFailure := m.openStream(ctx, m.params(messages, false), onSlow)
 
 	onlyOtherNameWorks := secondFailure == nil && !maxTokensHasWorked
 	switch {
 	case onlyOtherNameWorks, failure.asksForCompletionTokens():
-		log.Printf("using max_completion_tokens from now on (%v)", failure.cause)
 		m.refusesMaxTokens.Store(true)
 	case secondFailure != nil && secondFailure.mayDependOnMaxTokens():
 		return nil, failure // The provider rejects the prompt with both names.
