@@ -10,7 +10,7 @@ import (
 // the next caller arrives. A key is therefore hot after a burst of nine contended grants. It stays hot
 // with one contended grant in two seconds, or with four uncontended grants a second.
 //
-// The heat does not drain while a caller waits, because slow handlers can saturate a key with few grants.
+// The wait for a grant drains no heat, because slow handlers can saturate a key with few grants.
 const (
 	contendedHeat   = 2 * time.Second
 	uncontendedHeat = 250 * time.Millisecond
