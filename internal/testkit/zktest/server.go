@@ -13,6 +13,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -58,6 +59,7 @@ func Start(t testing.TB, settings ...string) *Server {
 	t.Helper()
 	srv := launch(t, t.TempDir(), settings)
 	srv.AwaitServing()
+	srv.warmUp()
 	return srv
 }
 
@@ -109,6 +111,25 @@ func (srv *Server) AwaitServing() {
 			srv.t.Fatalf("zktest: %s does not serve after %v", srv.addr, patience)
 		case <-time.After(50 * time.Millisecond):
 		}
+	}
+}
+
+// warmUp makes the JVM compile the server's code for writes, and leaves no node behind.
+// A Locker's first call creates 256 nodes. That takes four times as long on a new JVM,
+// and can then exceed the Locker's timeout on a busy machine.
+func (srv *Server) warmUp() {
+	srv.t.Helper()
+	conn := srv.Client(srv.t)
+	defer conn.Close()
+
+	const path = "/warm-up"
+	createAndDelete := []any{
+		&zk.CreateRequest{Path: path, Data: []byte("0"), Acl: zk.WorldACL(zk.PermAll)},
+		&zk.DeleteRequest{Path: path},
+	}
+	for range 10 {
+		_, err := conn.Multi(slices.Repeat(createAndDelete, 100)...)
+		require.NoError(srv.t, err)
 	}
 }
 
