@@ -220,11 +220,19 @@ func releaseReturnsStolen(t *testing.T, f Fixture) {
 	requireFree(t, f.Locker, "key")
 }
 
+// stolenEndsContext needs the new holder to get the key before the first renewal. An earlier
+// renewal would find the key free, and correctly report ErrExpired.
 func stolenEndsContext(t *testing.T, f Fixture) {
-	ttl := 2 * f.shortTTL() // The new holder must get the key before the next renewal.
+	// A Locker's first call opens its connections, which can use up the time until that renewal.
+	for _, l := range f.lockers() {
+		release(t, hold(t, l, "key", longTTL))
+	}
+
+	ttl := 2 * f.shortTTL()
 	lease := hold(t, f.Locker, "key", ttl)
 	f.Lose("key")
 	newHolder := hold(t, f.Peer, "key", longTTL)
+
 	requireEnds(t, lease, lock.ErrStolen, ttl+margin)
 	requireLost(t, lease, lock.ErrStolen, lock.ErrExpired)
 	requireAlive(t, newHolder, 0)
