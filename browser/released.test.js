@@ -99,3 +99,21 @@ test("a program for 0.8.0", async (t) => {
     assert.deepEqual([value, requests.length], ["This chat is too long.", 1]);
   });
 });
+
+test("a program for 0.9.0", async (t) => {
+  await t.test("a chat page keeps the words before an error event, and shows that error without a retry", async (t) => {
+    const failure = 'event: error\ndata: {"error":{"message":"The model is unavailable."}}\n\n';
+    const ask = async (client) => {
+      const shown = [];
+      try {
+        for await (const { data } of reqlock.events(await client.fetch(`${site}/messages`, post))) shown.push(data);
+      } catch ({ message }) {
+        shown.push(message);
+      }
+      return shown;
+    };
+
+    const { value, requests } = await simulate(t, [whole(word(1) + failure)], ask, chat);
+    assert.deepEqual([value, requests.length], [["word1", "The model is unavailable."], 1]);
+  });
+});

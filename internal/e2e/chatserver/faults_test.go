@@ -33,7 +33,7 @@ var allFaults = []any{502, 504, "cut", "end", "silence"}
 
 var releasesWithClient = map[string]string{
 	"0.4.0": releasetest.Fourth, "0.5.0": releasetest.Fifth, "0.6.0": releasetest.Sixth, "0.7.0": releasetest.Seventh,
-	"0.8.0": releasetest.Eighth,
+	"0.8.0": releasetest.Eighth, "0.9.0": releasetest.Ninth,
 }
 
 func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
@@ -57,7 +57,9 @@ func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 }
 
 func TestReleasedBrowserClientsWorkWithCurrentPods(t *testing.T) {
-	for version, faults := range map[string][]any{"0.4.0": {"cut"}, "0.5.0": allFaults, "0.6.0": allFaults, "0.7.0": allFaults, "0.8.0": allFaults} {
+	for version, faults := range map[string][]any{
+		"0.4.0": {"cut"}, "0.5.0": allFaults, "0.6.0": allFaults, "0.7.0": allFaults, "0.8.0": allFaults, "0.9.0": allFaults,
+	} {
 		if !releasetest.InTier(releasesWithClient[version]) {
 			continue
 		}
@@ -86,6 +88,7 @@ func TestReleasedProgramsMatchTheirClients(t *testing.T) {
 	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.6.0$`, report("0.6.0"))
 	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.7.0$`, report("0.7.0"))
 	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.8.0$`, report("0.8.0"))
+	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.9.0$`, report("0.9.0"))
 }
 
 func TestSimulationFindsTheFaultsOfTheFirstClient(t *testing.T) {

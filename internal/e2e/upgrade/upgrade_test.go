@@ -24,6 +24,7 @@ const (
 	sixth
 	seventh
 	eighth
+	ninth
 )
 
 var releases = []struct {
@@ -39,6 +40,7 @@ var releases = []struct {
 	sixth:   {releasetest.Sixth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 	seventh: {releasetest.Seventh, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 	eighth:  {releasetest.Eighth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	ninth:   {releasetest.Ninth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
 }
 
 var (

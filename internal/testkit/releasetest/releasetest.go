@@ -24,12 +24,13 @@ const (
 	Sixth   = "b0745caca48bf6368329cf620dfbb0a499e12d9d"
 	Seventh = "04508a70f619e4adc2f41844cc68ed09a91eca3e"
 	Eighth  = "4bfbcfafbc0a0f62a6b6a6e8ab95bfa76e762e98"
+	Ninth   = "07b9a86f839b700b6b6573df27d9b2f6fff4c6cd"
 )
 
 // InTier reports whether the current tier runs the release. The full tier runs the latest release,
 // and those that added a stored format. The soak tier runs all releases.
 func InTier(commit string) bool {
-	const latest = Eighth
+	const latest = Ninth
 	return testkit.Soak || slices.Contains([]string{First, Second, Third, Fourth, latest}, commit)
 }
 
