@@ -16,13 +16,14 @@
 -- 1970), or 1 on a quorum. Otherwise returns -1 if the ticket has the
 -- reservation, and else 0.
 
-local mutex_key, reservation_key, fence_key = KEYS[1], KEYS[2], KEYS[3]
+-- The keys have no names, because Alibaba Cloud's proxy refuses a script that
+-- passes a variable as a key.
 local token, fence_ttl = ARGV[1], ARGV[2]
 local ticket, reservation_ttl, pause = ARGV[3], ARGV[4], ARGV[5]
 local BUSY, RESERVED = 0, -1
 
-local holder = redis.call('GET', mutex_key)
-local reservation = redis.call('GET', reservation_key)
+local holder = redis.call('GET', KEYS[1])
+local reservation = redis.call('GET', KEYS[2])
 local reserved_for, reserved_behind
 if reservation then
   reserved_for, reserved_behind = string.match(reservation, '^(%d+) (.*)')
@@ -32,7 +33,7 @@ local is_next = not reserved_for or (ticket and tonumber(ticket) <= tonumber(res
 
 if holder ~= token then
   if ticket and is_next then
-    redis.call('SET', reservation_key, ticket .. ' ' .. (holder or ''), 'PX', reservation_ttl)
+    redis.call('SET', KEYS[2], ticket .. ' ' .. (holder or ''), 'PX', reservation_ttl)
     return RESERVED
   end
   return BUSY
@@ -43,23 +44,23 @@ end
 -- a call that has confirmed the lock. It must then not delete the mutex.
 local reservation_is_newer = reserved_behind == holder
 if not is_next and not paused and not reservation_is_newer then
-  redis.call('DEL', mutex_key)
+  redis.call('DEL', KEYS[1])
   return BUSY
 end
 
 if reserved_for and is_next then
-  redis.call('SET', reservation_key, '0 ', 'PX', pause)
+  redis.call('SET', KEYS[2], '0 ', 'PX', pause)
 end
-if not fence_key then
+if not KEYS[3] then
   return 1
 end
 
 local time = redis.call('TIME')
 local now = time[1] .. string.sub('00000' .. time[2], -6)
-local previous = tonumber(redis.call('SET', fence_key, now, 'PX', fence_ttl, 'GET') or '') or 0
+local previous = tonumber(redis.call('SET', KEYS[3], now, 'PX', fence_ttl, 'GET') or '') or 0
 local fence = tonumber(now)
 if previous >= fence then
   fence = previous + 1
-  redis.call('SET', fence_key, string.format('%.0f', fence), 'PX', fence_ttl)
+  redis.call('SET', KEYS[3], string.format('%.0f', fence), 'PX', fence_ttl)
 end
 return fence
