@@ -145,7 +145,7 @@ func (l *Locker) pause(ctx context.Context, c *caller) (waitEnded bool) {
 	stopTimer := l.wakeWhenOverdue(c, endBackoff)
 	defer stopTimer()
 
-	l.backend.Wait(backoff, c.key, c.state.busyAttempts, c.state.lastBusy)
+	l.backend.Wait(backoff, c.key, l.backoffStep(c), c.state.lastBusy)
 	return wait.Err() != nil
 }
 
@@ -336,22 +336,21 @@ func (l *Locker) nextClaim(c *caller) Claim {
 	if c.queued.Waits {
 		return c.queued
 	}
-	return Claim{
-		Key:    c.key,
-		Token:  c.intent.newToken(),
-		TTL:    c.options.TTL,
-		Waits:  c.options.Wait > 0,
-		Ticket: l.ticket(c),
+
+	claim := Claim{Key: c.key, Token: c.intent.newToken(), TTL: c.options.TTL, Waits: c.options.Wait > 0}
+	if c.contended() {
+		claim.Ticket = l.ticket(c)
+		claim.Pause = l.pauseAfterGrant(c)
 	}
+	return claim
 }
 
 // keyState is shared by the callers in one key's queue. A new contender
 // continues the backoff of its predecessor, so a long queue costs the back end
 // no more than a single caller.
 type keyState struct {
-	reachable    atomic.Bool  // whether the back end answered the latest attempt
-	servedInARow atomic.Int32 // the number of releases since the queue was empty, or since the key returned from another process
-	reservation  atomic.Int64 // the Ticket with which this process has reserved the key, or 0
+	reachable   atomic.Bool  // whether the back end answered the latest attempt
+	reservation atomic.Int64 // the Ticket with which this process has reserved the key, or 0
 
 	// Only the contender uses these fields.
 	busyAttempts        int       // the backoff's count of attempts that found the key held; 0 after a grant
@@ -364,9 +363,6 @@ type keyState struct {
 func (s *keyState) record(err error) {
 	switch {
 	case err == nil:
-		if s.busyAttempts > 0 { // another process has held the key
-			s.servedInARow.Store(0)
-		}
 		s.busyAttempts = 0
 		s.reservation.Store(0)
 	case errors.Is(err, lock.ErrBusy):

@@ -8,11 +8,14 @@ import (
 
 // A Claim is one attempt to hold a key, and the lock that results from it.
 type Claim struct {
-	Key    string
-	Token  string // unique to the attempt; printable ASCII
-	TTL    time.Duration
-	Waits  bool   // whether the caller waits for a held key
-	Ticket Ticket // the priority in a FairBackend
+	Key   string
+	Token string // unique to the attempt; printable ASCII
+	TTL   time.Duration
+	Waits bool // whether the caller waits for a held key
+
+	// Only a FairBackend uses these fields.
+	Ticket Ticket        // the priority
+	Pause  time.Duration // the time without reservations after a grant that ends a reservation
 }
 
 // A Backend stores locks. Its methods are called concurrently and must return
@@ -26,7 +29,8 @@ type Backend interface {
 	Acquire(ctx context.Context, c Claim) (fence uint64, err error)
 
 	// Wait blocks until the next attempt is due. This process has found the key
-	// held in a number of consecutive attempts, most recently at last.
+	// held, most recently at last. attempts starts at 1, and is the argument for
+	// [Backoff.Delay].
 	Wait(ctx context.Context, key string, attempts int, last time.Time)
 
 	// Extend restarts the TTL. If the claim no longer holds the key, Extend

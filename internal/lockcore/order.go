@@ -16,15 +16,18 @@ import (
 // There are therefore two rules:
 //
 //   - A user's few overlapping requests form a short queue. Each caller uses its arrival as its
-//     ticket, so the callers run in order. See arrivalTicket.
+//     ticket, so the callers run in order. They poll often, to keep the idle times short. See
+//     arrivalTicket and backoffStep.
 //   - On a hot key, a process serves its own callers until another process is overdue. See
 //     processTicket.
 
 const (
-	// maxShortQueue limits the callers of a process that compete by their arrival. It counts the
-	// callers in the queue, and those that the process has just served in a row. With more
-	// callers, the key is hot. heatTable finds the other hot keys.
+	// maxShortQueue is the longest queue in a process whose callers compete by their arrival. With
+	// more callers, the key is hot. heatTable finds the other hot keys.
 	maxShortQueue = 4
+
+	// pollsPerStep is the number of attempts after which the backoff of a short queue doubles.
+	pollsPerStep = 4
 
 	// minOrderedWait is the shortest wait for which a caller gets a ticket. The network alone
 	// reorders requests that are closer together.
@@ -38,12 +41,14 @@ const (
 	// overtake the callers that wait in other processes.
 	newcomerPenalty = time.Hour
 
-	// maxReleaseDelay is how long a release waits for the next caller's reservation.
-	maxReleaseDelay = 50 * time.Millisecond
+	// headStart is the time by which the next caller's reservation precedes a release. The
+	// reservation only has to reach the store first. A wait for its reply would add a round trip
+	// to each hand-off.
+	headStart = time.Millisecond
 
-	// ReservationPause is how long a key accepts no reservation after one was used.
-	// It limits the rate of hand-offs when many processes wait.
-	ReservationPause = 100 * time.Millisecond
+	// hotPause is how long a hot key accepts no reservation after one was used. It limits the rate
+	// of hand-offs when many processes wait.
+	hotPause = 100 * time.Millisecond
 )
 
 // ErrReserved means that the key is busy, and that the claim's ticket is next.
@@ -73,7 +78,8 @@ func lowerTicket(a, b Ticket) Ticket {
 //   - A reserved key is busy for claims with a higher ticket or without a ticket.
 //   - If another claim with a ticket finds the key held, it reserves the key for
 //     [Backoff.ReservationTTL], and gets [ErrReserved].
-//   - A grant ends the reservation, and starts the [ReservationPause].
+//   - A grant ends the reservation, and starts the claim's Pause. No claim can reserve the key
+//     during that time.
 type FairBackend interface {
 	Backend
 
@@ -93,9 +99,6 @@ func (b Backoff) ReservationTTL(c Claim) time.Duration {
 
 // ticket returns the ticket for the next attempt of the contender c.
 func (l *Locker) ticket(c *caller) Ticket {
-	if !c.contended() {
-		return 0
-	}
 	ticket := lowerTicket(l.arrivalTicket(c), c.processTicket())
 
 	// The reservation of this process would block a higher ticket.
@@ -129,8 +132,25 @@ func (l *Locker) keepsOrder(c *caller) bool {
 	if l.fair == nil || c.options.Wait == 0 || c.interrupts() {
 		return false
 	}
-	callers := int(c.state.servedInARow.Load()) + l.queue.Ahead(c.key)
-	return callers <= maxShortQueue && !l.heat.isHot(c)
+	return l.queue.Ahead(c.key) <= maxShortQueue && !l.heat.isHot(c)
+}
+
+// pauseAfterGrant returns the Pause for a claim of c. A short queue has almost none, because a quick
+// handler would end before the next caller could reserve the key.
+func (l *Locker) pauseAfterGrant(c *caller) time.Duration {
+	if l.keepsOrder(c) {
+		return time.Millisecond // Redis rejects an expiry of 0
+	}
+	return hotPause
+}
+
+// backoffStep returns how far the backoff of the contender c has grown. In a short queue, most
+// hand-offs leave the key idle until a poll, so the backoff grows more slowly.
+func (l *Locker) backoffStep(c *caller) int {
+	if l.keepsOrder(c) {
+		return 1 + (c.state.busyAttempts-1)/pollsPerStep
+	}
+	return c.state.busyAttempts
 }
 
 // contended reports whether the contender c has found its key held, in this process or in another.
@@ -156,7 +176,7 @@ func (l *Locker) wakeWhenOverdue(c *caller, wake func()) (stop func() bool) {
 // attempt yet, so a later caller in another process can have the reservation.
 //
 // reserveForNext returns nil if there is nothing to reserve. Otherwise it waits for at most
-// maxReleaseDelay, and returns a channel that is closed when the call to the store has ended.
+// headStart, and returns a channel that is closed when the call to the store has ended.
 func (l *Locker) reserveForNext(ctx context.Context, key string) <-chan struct{} {
 	next, waiting := l.queue.Next(key)
 	if !waiting {
@@ -176,7 +196,7 @@ func (l *Locker) reserveForNext(ctx context.Context, key string) <-chan struct{}
 			next.state.reservation.Store(int64(ticket))
 		}
 	}()
-	base.SleepOrWake(l.lifetime, maxReleaseDelay, done)
+	base.SleepOrWake(l.lifetime, headStart, done)
 	return done
 }
 

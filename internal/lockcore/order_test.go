@@ -76,21 +76,43 @@ func TestProcessWithoutOrderReservesAfterAQuarterOfTheWait(t *testing.T) {
 	}
 }
 
-func TestProcessOrdersFourCallersInARow(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := newScript(replies{"Acquire": {success, success, success, success, success, busy, success}})
-		l := s.open(t, fairScript{s})
-		lease := hold(t, l, lock.Options{})
-		for range 6 {
-			previous := lease
-			time.AfterFunc(time.Second, func() { assert.NoError(t, previous.Release(t.Context())) })
-			lease = hold(t, l, lock.Options{Wait: time.Minute})
-		}
+func TestShortQueuePollsOftenAndHasNoPause(t *testing.T) {
+	for name, c := range map[string]struct {
+		behind int
+		steps  []int
+		pause  time.Duration
+	}{
+		"a short queue": {behind: 3, steps: []int{1, 1, 1, 1, 2, 2}, pause: ms},
+		"a long queue":  {behind: 4, steps: []int{1, 2, 3, 4, 5, 6}, pause: 100 * ms},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := newScript(replies{"Acquire": {{after: 2 * ms, err: lock.ErrBusy}, busy, busy, busy, busy, busy, success}})
+				backend := &backoffRecorder{fairScript: fairScript{s}}
+				l := s.open(t, backend)
+				time.AfterFunc(ms, func() {
+					for range c.behind {
+						enqueue(t.Context(), l)
+					}
+				})
 
-		// The sixth caller waits for another process, so the seventh has a ticket again.
-		want := []lockcore.Ticket{0, s.overdueAt(0), s.overdueAt(1000 * ms), s.overdueAt(2000 * ms), 0, 0, 0, s.overdueAt(5100 * ms)}
-		assert.Equal(t, want, s.ticketsOf("Acquire"))
-	})
+				hold(t, l, lock.Options{Wait: time.Minute})
+				assert.Equal(t, c.steps, backend.steps)
+				assert.Equal(t, c.pause, s.claimsOf("Acquire")[6].Pause)
+			})
+		})
+	}
+}
+
+// A backoffRecorder records the steps of the backoff.
+type backoffRecorder struct {
+	fairScript
+	steps []int
+}
+
+func (r *backoffRecorder) Wait(ctx context.Context, key string, step int, last time.Time) {
+	r.steps = append(r.steps, step)
+	r.fairScript.Wait(ctx, key, step, last)
 }
 
 func TestFrequentKeyIsHotUntilItCools(t *testing.T) {
@@ -137,15 +159,15 @@ func TestKeyDoesNotCoolWhileACallerWaits(t *testing.T) {
 	})
 }
 
-func TestReservationForTheNextCallerDelaysAReleaseBriefly(t *testing.T) {
+func TestReleaseDoesNotWaitARoundTripForTheNextCallersReservation(t *testing.T) {
 	for name, c := range map[string]struct {
 		reserve           reply
 		released, granted time.Duration
 	}{
-		"a prompt reply": {reply{after: 2 * ms}, 102 * ms, 102 * ms},
-		"a failure":      {failure, 100 * ms, 100 * ms},
-		"a late reply":   {reply{after: 300 * ms}, 150 * ms, 400 * ms},
-		"no reply":       {silence, 150 * ms, 850 * ms},
+		"a near store":    {success, 100 * ms, 100 * ms},
+		"a distant store": {reply{after: 5 * ms}, 101 * ms, 105 * ms},
+		"a failure":       {failure, 100 * ms, 100 * ms},
+		"no reply":        {silence, 101 * ms, 850 * ms},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -2,6 +2,7 @@ package peers_test
 
 import (
 	"fmt"
+	"net/url"
 	"testing"
 	"time"
 
@@ -25,6 +26,7 @@ var sequences = []guardtest.Sequence{
 	{Requests: 4, Gap: 150 * time.Millisecond, Hold: 700 * time.Millisecond},
 	{Requests: 4, Gap: 150 * time.Millisecond, Hold: 3 * time.Second},
 	{Requests: 4, Gap: 50 * time.Millisecond, Hold: 120 * time.Millisecond},
+	{Requests: 4, Gap: 30 * time.Millisecond, Hold: 60 * time.Millisecond},
 }
 
 // BenchmarkOrder counts the sequences of overlapping requests that run out of order on three pods.
@@ -60,6 +62,46 @@ func BenchmarkOrder(b *testing.B) {
 					b.ReportMetric(float64(reordered)/float64(b.N), "reordered/81")
 				})
 			}
+		})
+	}
+}
+
+// BenchmarkPage counts the pages that get a 429, although their parallel requests fit the default
+// wait. A proxy adds 5 ms to each round trip.
+func BenchmarkPage(b *testing.B) {
+	distant := func(addr string) string {
+		proxy := redistest.NewProxy(b, addr)
+		proxy.Delay(2500 * time.Microsecond)
+		return proxy.Addr()
+	}
+
+	client := redis.NewClient(&redis.Options{Addr: distant(redistest.Start(b).Addr())})
+	b.Cleanup(func() { _ = client.Close() })
+
+	database, err := url.Parse(pgtest.Start(b, "fsync=on").URL("postgres"))
+	require.NoError(b, err)
+	database.Host = distant(database.Host)
+	pool := pgtest.Pool(b, database.String())
+	require.NoError(b, pglock.Migrate(b.Context(), pool))
+
+	page := guardtest.Burst{Requests: 9, Hold: 300 * time.Millisecond, Wait: 3 * time.Second}
+	for _, kind := range []struct {
+		name string
+		open func() (lock.Locker, error)
+	}{
+		{"redsynclock", func() (lock.Locker, error) { return redsynclock.New(client) }},
+		{"pglock", func() (lock.Locker, error) { return pglock.New(pool) }},
+	} {
+		b.Run(kind.name, func(b *testing.B) {
+			pods := [3]lock.Locker{connect(b, kind.open), connect(b, kind.open), connect(b, kind.open)}
+
+			rejected := 0
+			for b.Loop() {
+				rejected += page.CountRejected(b, pods, 48)
+			}
+
+			b.ReportMetric(0, "ns/op")
+			b.ReportMetric(float64(rejected)/float64(b.N), "rejected/48")
 		})
 	}
 }

@@ -75,7 +75,6 @@ func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error)
 	}
 
 	base.TrySend(b.renewer.granted, struct{}{})
-	b.useReservation(ctx, c)
 	if g.tookOver {
 		base.Notify(ctx, b.config.observer, lock.Expired{Name: c.Key})
 	}

@@ -47,6 +47,27 @@ func TestReleaseWakesAnotherProcessAlsoAfterAReconnect(t *testing.T) {
 	}
 }
 
+// A statement of its own would add a round trip to each hand-off.
+func TestGrantEndsTheReservationInTheSameTransaction(t *testing.T) {
+	t.Parallel()
+	pool := migrated(t, pgtest.Database(t))
+	lease := hold(t, open(t, pool), "key")
+	waiter := open(t, pool)
+
+	var granted errgroup.Group
+	granted.Go(func() error {
+		_, err := waiter.Acquire(t.Context(), "key", lock.Options{TTL: longTTL, Wait: patience})
+		return err
+	})
+	awaitCount(t, pool, "reqlock_locks WHERE key = '' AND fence > 0", 1)
+
+	require.NoError(t, lease.Release(t.Context()))
+	require.NoError(t, granted.Wait())
+	require.EqualValues(t, 1, count(t, pool, `reqlock_locks AS reservation JOIN reqlock_locks AS held ON held.key = 'key'
+		WHERE reservation.key = '' AND reservation.fence = 0
+		AND reservation.expires_at = held.acquired_at + interval '1 millisecond'`))
+}
+
 func TestWaitersPollThroughPgBouncer(t *testing.T) {
 	t.Parallel()
 	pool := migrated(t, pgtest.Bouncer(t, pgtest.Database(t)))

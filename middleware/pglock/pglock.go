@@ -171,7 +171,7 @@ func WithSchema(name string) Option {
 }
 
 // WithBackoff sets the shortest and the longest pause between two attempts on a key that
-// another process holds. The pause is random and doubles with each attempt. The defaults
+// another process holds. The pause is random and grows during the wait. The defaults
 // are 10 ms and 200 ms. On a direct connection, a release ends the pause immediately.
 func WithBackoff(min, max time.Duration) Option {
 	err := base.ErrorIf(min < time.Millisecond || max < min, "pglock: WithBackoff(%v, %v): min must be at least 1ms, and max at least min", min, max)

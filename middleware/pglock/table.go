@@ -47,6 +47,25 @@ WHERE CASE WHEN l.token IS NULL OR l.expires_at <= now() OR l.token = excluded.t
 	THEN EXISTS (SELECT FROM %[1]s WHERE id = l.id FOR UPDATE SKIP LOCKED) END
 RETURNING token, fence, took_over`
 
+	// acquireReservedSQL also ends the reservation of each granted key, and starts the pause. $6 has
+	// the pauses in microseconds. The array in the WHERE clause is built first, so the statement
+	// locks all of its keys before the first reservation.
+	acquireReservedSQL = `
+WITH granted AS (` + acquireSQL + `
+), used AS (
+	SELECT id || decode('00', 'hex') AS id, ticket, pause
+	FROM unnest($1::bytea[], $2::text[], $5::bigint[], $6::bigint[]) AS claim (id, token, ticket, pause)
+	WHERE ticket > 0 AND token = ANY (ARRAY(SELECT token FROM granted))
+), ended AS (
+	UPDATE %[1]s AS r SET fence = 0, expires_at = now() + (SELECT pause FROM used WHERE id = r.id) * interval '1 microsecond'
+	WHERE id = ANY (ARRAY(
+		SELECT id FROM %[1]s AS r
+		WHERE id = ANY (ARRAY(SELECT id FROM used)) AND fence >= (SELECT ticket FROM used WHERE id = r.id)
+		ORDER BY id FOR NO KEY UPDATE
+	))
+)
+SELECT token, fence, took_over FROM granted`
+
 	// heldRows locks the rows that the claims hold. A token is unique across all keys.
 	heldRows = `
 WITH held AS (
@@ -115,16 +134,7 @@ func (t lockTable) scanStatement(settings, sql string) statement {
 
 // acquire returns the grants by token.
 func (t lockTable) acquire(ctx context.Context, claims []lockcore.Claim) (grants map[string]grant, err error) {
-	ids, tokens, ttls := claimArrays(claims)
-	keys := make([][]byte, len(claims))
-	tickets := make([]int64, len(claims))
-	for i, c := range claims {
-		keys[i] = []byte(c.Key)
-		tickets[i] = int64(c.Ticket)
-	}
-
-	s := t.statement(byIndex+","+durable, acquireSQL)
-	s.inserts = true
+	s, args := t.acquireStatement(claims)
 	err = t.db.query(ctx, s, func(rows pgx.Rows) error {
 		grants = make(map[string]grant, len(claims))
 		var token string
@@ -134,8 +144,30 @@ func (t lockTable) acquire(ctx context.Context, claims []lockcore.Claim) (grants
 			return nil
 		})
 		return err
-	}, ids, tokens, ttls, keys, tickets)
+	}, args...)
 	return grants, err
+}
+
+// acquireStatement selects the simpler statement if no claim can have a reservation.
+func (t lockTable) acquireStatement(claims []lockcore.Claim) (_ statement, args []any) {
+	ids, tokens, ttls := claimArrays(claims)
+	keys := make([][]byte, len(claims))
+	tickets := make([]int64, len(claims))
+	for i, c := range claims {
+		keys[i] = []byte(c.Key)
+		tickets[i] = int64(c.Ticket)
+	}
+
+	sql := acquireSQL
+	args = []any{ids, tokens, ttls, keys, tickets}
+	if anyTicket := slices.Max(tickets) > 0; anyTicket {
+		sql = acquireReservedSQL
+		args = append(args, pauses(claims))
+	}
+
+	s := t.statement(byIndex+","+durable, sql)
+	s.inserts = true
+	return s, args
 }
 
 func (t lockTable) extend(ctx context.Context, claims []lockcore.Claim) ([]string, error) {
@@ -191,6 +223,14 @@ func claimArrays(claims []lockcore.Claim) (ids [][]byte, tokens []string, ttls [
 	return ids, tokens, ttls
 }
 
+func pauses(claims []lockcore.Claim) []int64 {
+	microseconds := make([]int64, len(claims))
+	for i, c := range claims {
+		microseconds[i] = c.Pause.Microseconds()
+	}
+	return microseconds
+}
+
 // A reservation is a row of the lock table without a token, so all other statements treat
 // it as a free key. Its ID is the lock's ID followed by a zero byte. Its fence is the
 // ticket, or 0 while reservations are paused. See [lockcore.FairBackend] for the rules.
@@ -206,7 +246,7 @@ ON CONFLICT (id) DO UPDATE SET fence = excluded.fence, expires_at = excluded.exp
 WHERE r.expires_at <= now() OR excluded.fence <= r.fence
 RETURNING id`
 
-	// The TTL is the pause. The statement also ends the reservation of a newer ticket.
+	// The TTL is 0. The statement also ends the reservation of a newer ticket.
 	unreserveSQL = `
 UPDATE %[1]s SET fence = 0, expires_at = now() + ($3::bigint[])[array_position($1::bytea[], id)] * interval '1 microsecond'
 WHERE id = ANY (ARRAY(
@@ -232,14 +272,6 @@ func (b *backend) reserveAfterAttempt(ctx context.Context, c lockcore.Claim) err
 		return lockcore.ErrReserved
 	}
 	return lock.ErrBusy
-}
-
-// useReservation follows a grant.
-func (b *backend) useReservation(ctx context.Context, c lockcore.Claim) {
-	if c.Ticket != 0 {
-		c.TTL = lockcore.ReservationPause
-		_, _ = b.unreserves.do(ctx, c) // if this fails, the reservation expires
-	}
 }
 
 func (b *backend) Unreserve(ctx context.Context, key string, ticket lockcore.Ticket) error {

@@ -95,8 +95,28 @@ func TestOverlappingRequestsRunInOrder(t *testing.T) {
 		for i := range pods {
 			pods[i], _ = connect(t, store)
 		}
-		saves := guardtest.Sequence{Requests: 4, Gap: 150 * time.Millisecond, Hold: 400 * time.Millisecond}
-		assert.Zero(t, saves.CountReordered(t, pods))
+
+		slowSaves := guardtest.Sequence{Requests: 4, Gap: 150 * time.Millisecond, Hold: 400 * time.Millisecond}
+		assert.Zero(t, slowSaves.CountReordered(t, pods))
+
+		quickSaves := guardtest.Sequence{Requests: 4, Gap: 50 * time.Millisecond, Hold: 120 * time.Millisecond}
+		assert.Zero(t, quickSaves.CountReordered(t, pods))
+	})
+}
+
+// Without idle time, the last request would start after 80 % of its wait.
+func TestBurstThatFitsItsWaitIsServed(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		var pods [3]lock.Locker
+		for i := range pods {
+			pod, link := connect(t, store)
+			link.Delay(0, 5*time.Millisecond)
+			pods[i] = pod
+		}
+
+		page := guardtest.Burst{Requests: 9, Hold: 300 * time.Millisecond, Wait: 3 * time.Second}
+		assert.Zero(t, page.CountRejected(t, pods, 16))
 	})
 }
 

@@ -237,7 +237,7 @@ func (a *attempt) send(ctx context.Context, srv *server, name string, set *redis
 	}
 	args := []any{c.Token, (c.TTL + time.Minute).Milliseconds()} // the minute covers a server clock that is set back
 	if c.Ticket != 0 {
-		args = append(args, int64(c.Ticket), b.backoff.ReservationTTL(c).Milliseconds(), lockcore.ReservationPause.Milliseconds())
+		args = append(args, int64(c.Ticket), b.backoff.ReservationTTL(c).Milliseconds(), c.Pause.Milliseconds())
 	}
 
 	confirm := scriptCmd(ctx, "evalsha", confirmHash, keys, args...)

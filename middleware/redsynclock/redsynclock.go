@@ -241,8 +241,8 @@ func WithPrefix(prefix string) Option {
 }
 
 // WithBackoff sets the shortest and the longest pause between two attempts on a
-// key that another process holds. The pause is random and doubles with each
-// attempt. The defaults are 10 ms and 200 ms. Keep max well below the wait,
+// key that another process holds. The pause is random and grows during the
+// wait. The defaults are 10 ms and 200 ms. Keep max well below the wait,
 // because a caller notices a release or an outage only at its next attempt.
 func WithBackoff(min, max time.Duration) Option {
 	err := base.ErrorIf(min < time.Millisecond || max < min, "redsynclock: WithBackoff(%v, %v): min must be at least 1ms, and max at least min", min, max)
