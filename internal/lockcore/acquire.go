@@ -349,8 +349,9 @@ func (l *Locker) nextClaim(c *caller) Claim {
 // continues the backoff of its predecessor, so a long queue costs the back end
 // no more than a single caller.
 type keyState struct {
-	reachable   atomic.Bool  // whether the back end answered the latest attempt
-	reservation atomic.Int64 // the Ticket with which this process has reserved the key, or 0
+	reachable    atomic.Bool  // whether the back end answered the latest attempt
+	servedInARow atomic.Int32 // the number of releases since the queue was empty, or since the key returned from another process
+	reservation  atomic.Int64 // the Ticket with which this process has reserved the key, or 0
 
 	// Only the contender uses these fields.
 	busyAttempts        int       // the backoff's count of attempts that found the key held; 0 after a grant
@@ -363,6 +364,9 @@ type keyState struct {
 func (s *keyState) record(err error) {
 	switch {
 	case err == nil:
+		if s.busyAttempts > 0 { // another process has held the key
+			s.servedInARow.Store(0)
+		}
 		s.busyAttempts = 0
 		s.reservation.Store(0)
 	case errors.Is(err, lock.ErrBusy):

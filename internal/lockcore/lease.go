@@ -116,6 +116,7 @@ func (ls *lease) admitNext(ctx context.Context, reserving <-chan struct{}) {
 		<-reserving                               // a reservation that followed its grant would block the key
 		defer ls.locker.unreserve(ctx, ls.caller) // the next caller can have left in the meantime
 	}
+	ls.caller.state.servedInARow.Add(1)
 	ls.caller.turn.Pass()
 }
 

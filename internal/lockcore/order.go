@@ -22,8 +22,10 @@ import (
 //     processTicket.
 
 const (
-	// maxShortQueue is the longest queue in a process whose callers compete by their arrival. With
-	// more callers, the key is hot. heatTable finds the other hot keys.
+	// maxShortQueue limits the callers of a process that compete by their arrival. It counts the
+	// callers in the queue, and those that the process has just served in a row, so that the end of
+	// a large burst adds no hand-offs. With more callers, the key is hot. heatTable finds the other
+	// hot keys.
 	maxShortQueue = 4
 
 	// pollsPerStep is the number of attempts after which the backoff of a short queue doubles.
@@ -132,7 +134,8 @@ func (l *Locker) keepsOrder(c *caller) bool {
 	if l.fair == nil || c.options.Wait == 0 || c.interrupts() {
 		return false
 	}
-	return l.queue.Ahead(c.key) <= maxShortQueue && !l.heat.isHot(c)
+	callers := int(c.state.servedInARow.Load()) + l.queue.Ahead(c.key)
+	return callers <= maxShortQueue && !l.heat.isHot(c)
 }
 
 // pauseAfterGrant returns the Pause for a claim of c. A short queue has almost none, because a quick

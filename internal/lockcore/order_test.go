@@ -115,6 +115,23 @@ func (r *backoffRecorder) Wait(ctx context.Context, key string, step int, last t
 	r.fairScript.Wait(ctx, key, step, last)
 }
 
+func TestProcessOrdersFourCallersInARow(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScript(replies{"Acquire": {success, success, success, success, success, busy, success}})
+		l := s.open(t, fairScript{s})
+		lease := hold(t, l, lock.Options{})
+		for range 6 {
+			previous := lease
+			time.AfterFunc(time.Second, func() { assert.NoError(t, previous.Release(t.Context())) })
+			lease = hold(t, l, lock.Options{Wait: time.Minute})
+		}
+
+		// The sixth caller waits for another process, so the seventh has a ticket again.
+		want := []lockcore.Ticket{0, s.overdueAt(0), s.overdueAt(1000 * ms), s.overdueAt(2000 * ms), 0, 0, 0, s.overdueAt(5100 * ms)}
+		assert.Equal(t, want, s.ticketsOf("Acquire"))
+	})
+}
+
 func TestFrequentKeyIsHotUntilItCools(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScript(nil)
