@@ -268,8 +268,9 @@ func WithObserver(o lock.Observer) Option {
 }
 
 // WithExpiryEvents reports lock.Expired when a lock of any process expires without a
-// release. It has no effect unless the server's notify-keyspace-events includes "Ex".
-// The Locker never changes that setting. On a quorum, it watches the first server.
+// release. The server's notify-keyspace-events must include "Ex" or "EA". Otherwise the
+// Locker reports lock.Degraded, if the server allows CONFIG GET. The Locker never changes
+// that setting. On a quorum, it watches the first server.
 //
 // The prefix must not be empty, and no other data may have it, because the prefix is
 // all that identifies a mutex. Close can wait for one of the client's timeouts.

@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"sync"
 	"time"
 
@@ -46,7 +47,8 @@ type Watcher struct {
 	config  Config
 	client  redis.UniversalClient
 	servers sync.Map // set of the *redis.Client that are being watched
-	warn    sync.Once
+
+	warnOfAccess, warnOfSetting sync.Once
 
 	cancel     context.CancelFunc
 	goroutines sync.WaitGroup
@@ -63,7 +65,7 @@ func Watch(client redis.UniversalClient, c Config) *Watcher {
 		case sharded:
 			w.watchShards(ctx, client)
 		default:
-			w.degraded(ctx, fmt.Errorf("a client of type %T is not supported", client))
+			w.degraded(ctx, &w.warnOfAccess, fmt.Errorf("a client of type %T is not supported", client))
 		}
 	})
 	return w
@@ -82,6 +84,7 @@ func (w *Watcher) Close() {
 type server interface {
 	Options() *redis.Options
 	Subscribe(context.Context, ...string) *redis.PubSub
+	ConfigGet(context.Context, string) *redis.MapStringStringCmd
 }
 
 // A sharded client is a Cluster or a Ring. Each of its servers announces only its own keys.
@@ -115,7 +118,7 @@ func (w *Watcher) watchServer(ctx context.Context, srv server) {
 
 		pause := retryInterval
 		if redis.HasErrorPrefix(err, "NOPERM") || redis.HasErrorPrefix(err, "unknown command") {
-			w.degraded(ctx, err)
+			w.degraded(ctx, &w.warnOfAccess, err)
 			pause = refusedPause
 		}
 
@@ -143,6 +146,10 @@ func (w *Watcher) listen(ctx context.Context, srv server) error {
 			return err
 		}
 
+		if _, subscribed := reply.(*redis.Subscription); subscribed {
+			w.goroutines.Go(func() { w.checkSetting(ctx, srv) }) // A slow reply must not delay the notifications.
+		}
+
 		expired, ok := reply.(*redis.Message)
 		if !ok || !w.config.IsLock(expired.Payload) {
 			continue
@@ -152,6 +159,26 @@ func (w *Watcher) listen(ctx context.Context, srv server) error {
 		}
 	}
 	return ctx.Err()
+}
+
+// checkSetting warns if srv sends no notifications of expired keys, which is the default of Redis.
+// Hosted services and ACLs often refuse CONFIG. The setting is then unknown, and can be correct.
+func (w *Watcher) checkSetting(ctx context.Context, srv server) {
+	const setting = "notify-keyspace-events"
+	settings, err := srv.ConfigGet(ctx, setting).Result()
+	flags, known := settings[setting]
+	if err != nil || !known || notifiesOfExpiries(flags) {
+		return
+	}
+
+	err = fmt.Errorf(`the server's %[1]s is %[2]q; set "%[1]s Ex" on every server, and keep any flags that it already has`, setting, flags)
+	w.degraded(ctx, &w.warnOfSetting, err)
+}
+
+// notifiesOfExpiries reports whether flags enable the __keyevent channels (E), and either
+// expiries (x) or all classes of events (A).
+func notifiesOfExpiries(flags string) bool {
+	return strings.Contains(flags, "E") && strings.ContainsAny(flags, "xA")
 }
 
 // receive returns the next reply of any kind. A silent connection can be idle or dead, so receive
@@ -181,8 +208,8 @@ func (w *Watcher) report(ctx context.Context, name, subscriber string, age time.
 	return err
 }
 
-func (w *Watcher) degraded(ctx context.Context, err error) {
-	w.warn.Do(func() {
+func (w *Watcher) degraded(ctx context.Context, once *sync.Once, err error) {
+	once.Do(func() {
 		err = fmt.Errorf("%s: WithExpiryEvents: expired leases are not reported: %w", w.config.Name, err)
 		base.Notify(ctx, w.config.Observer, lock.Degraded{Err: err})
 	})

@@ -147,6 +147,55 @@ func TestForbiddenChannelIsReported(t *testing.T) {
 	})
 }
 
+func TestDisabledNotificationsAreReportedOnce(t *testing.T) {
+	forEachLocker(t, func(t *testing.T, f *fleet) {
+		srv := redistest.Start(t)
+		l := f.start(srv.Client())
+		assert.ErrorContains(t, guardtest.Await[lock.Degraded](t, &f.events).Err, "notify-keyspace-events Ex")
+
+		require.NoError(t, srv.Client().ClientKillByFilter(t.Context(), "TYPE", "pubsub").Err())
+		awaitChecks(t, srv, 2)
+		require.NoError(t, l.Close())
+		assert.Len(t, guardtest.Of[lock.Degraded](&f.events), 1)
+	})
+}
+
+func TestOnlyInsufficientFlagsAreReported(t *testing.T) {
+	t.Parallel()
+	for flags, warnings := range map[string]int{"Ex": 0, "EA": 0, "KEgx": 0, "KA": 1, "Eg": 1} {
+		t.Run(flags, func(t *testing.T) {
+			srv := redistest.Start(t, "notify-keyspace-events "+flags)
+			f := &fleet{t: t, kind: "redsynclock"}
+			l := f.start(srv.Client())
+
+			awaitChecks(t, srv, 1)
+			require.NoError(t, l.Close()) // waits for the result of the check
+			assert.Len(t, guardtest.Of[lock.Degraded](&f.events), warnings)
+		})
+	}
+}
+
+// awaitChecks waits until srv has run CONFIG GET n times. Redis 6 does not count subcommands separately.
+func awaitChecks(t *testing.T, srv *redistest.Server, n int64) {
+	t.Helper()
+	require.Eventually(t, func() bool {
+		calls := srv.Commands()
+		return calls["config|get"]+calls["config"] >= n
+	}, timeout, tick)
+}
+
+func TestExpiriesAreReportedIfConfigIsRefused(t *testing.T) {
+	t.Parallel()
+	srv := redistest.Start(t, notifications, "user default on nopass ~* &* +@all -config")
+	f := &fleet{t: t, kind: "redsynclock"}
+	f.start(srv.Client())
+	awaitSubscribers(t, srv, channel, 1)
+
+	f.abandon(srv.Client(), "order")
+	f.awaitExpired(1)
+	assert.Empty(t, guardtest.Of[lock.Degraded](&f.events))
+}
+
 func TestRedsyncExpiryEventsNeedAPrefix(t *testing.T) {
 	_, err := redsynclock.New(nil, redsynclock.WithExpiryEvents(), redsynclock.WithPrefix(""))
 	assert.ErrorContains(t, err, "WithExpiryEvents needs a prefix")
