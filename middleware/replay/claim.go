@@ -205,13 +205,20 @@ func (c *claim) tombstone(reason middleware.Reason) *record {
 // Complete is the default for [WithComplete]. It reports false for a truncated or failed
 // response of a supported model API. It also reports false for any event stream that has an
 // error object, ends with an event named "error", stops inside a JSON event or has only comments.
-// It reports true for all other responses, including compressed ones. See
+// It reports true for all other responses, including compressed ones. An error without any
+// output is also complete if its status is 400 or higher. See
 // https://github.com/reqlock/reqlock/blob/main/docs/reference/models.md.
 //
 // Without WithComplete, a Recorder applies these rules while the handler writes. It then also
 // rejects an empty event stream, which Complete cannot distinguish from the response to HEAD.
 func Complete(r Response) bool {
-	return len(r.Body) == 0 || modelapi.ReadResponse(r.Status, r.Header, r.Body).Complete
+	return len(r.Body) == 0 || isComplete(modelapi.ReadResponse(r.Status, r.Header, r.Body))
+}
+
+// isComplete also accepts an error that has an error status and no output, because a client
+// cannot mistake it for an answer.
+func isComplete(r modelapi.Result) bool {
+	return r.Complete || (r.Rejected && r.Status >= http.StatusBadRequest)
 }
 
 var (
@@ -247,5 +254,5 @@ func (c *claim) complete(ctx context.Context, answer Response) bool {
 	if f := c.tap.Format(); f.Compressed && f.Framing != modelapi.Opaque {
 		guard.Report(ctx, compressedResponse, nil)
 	}
-	return c.r.Method == http.MethodHead || c.tap.End().Complete
+	return c.r.Method == http.MethodHead || isComplete(c.tap.End())
 }

@@ -149,6 +149,45 @@ func TestIncompleteResponseIsNotReplayed(t *testing.T) {
 	}
 }
 
+func TestModelErrorIsReplayedOnlyWithAnErrorStatus(t *testing.T) {
+	t.Parallel()
+	const (
+		openAI    = `{"error":{"message":"too long","type":"invalid_request_error"}}`
+		anthropic = `{"type":"error","error":{"type":"not_found_error","message":"no such model"},"request_id":"r"}`
+		output    = `data: {"choices":[{"delta":{"content":"Hi"}}]}` + "\n\n"
+	)
+	for name, tt := range map[string]struct {
+		status            int
+		contentType, body string
+		replayed          bool
+	}{
+		"OpenAI's 400":       {400, "application/json", openAI, true},
+		"Anthropic's 404":    {404, "application/json", anthropic, true},
+		"400 as an event":    {400, "text/event-stream", "data: " + openAI + "\n\n", true},
+		"error inside a 200": {200, "application/json", openAI, false},
+		"error after output": {400, "text/event-stream", output + "data: " + openAI + "\n\n", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := serve(t, setup{handler: func(w http.ResponseWriter, _ *http.Request) {
+				w.Header().Set("Content-Type", tt.contentType)
+				w.WriteHeader(tt.status)
+				fmt.Fprint(w, tt.body)
+			}})
+			s.get(key("k"), path("/v1/chat/completions"))
+			s.free()
+
+			retry := s.get(key("k"), path("/v1/chat/completions"))
+			s.requireRuns(1)
+			if !tt.replayed {
+				requireDenied(t, retry, http.StatusConflict, middleware.CutShort, true)
+				return
+			}
+			assert.Equal(t, tt.status, retry.StatusCode)
+			assert.Equal(t, tt.body, retry.Text)
+		})
+	}
+}
+
 // A stream is complete if it ends like an OpenAI stream, or if the WithComplete hook accepts it.
 func TestCompleteStreamIsReplayed(t *testing.T) {
 	stream := "data: {\"choices\":[{\"index\":0,\"finish_reason\":\"stop\"}]}\n\ndata: [DONE]\n\n"
