@@ -6,6 +6,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"runtime/metrics"
 	"strings"
 	"sync"
 	"testing"
@@ -66,6 +67,78 @@ func BenchmarkFirst(b *testing.B) {
 			request(b, httplock.New(locks, keyfuncs.Header("X-User"), opts...)(answering(body)), rand.Text)
 		})
 	}
+}
+
+// BenchmarkStreamsEndTogether measures the peak heap while 100 streams of 3,000 tokens are recorded.
+func BenchmarkStreamsEndTogether(b *testing.B) {
+	const streams, tokens = 100, 3000
+	const event = `data: {"id":"chatcmpl-%s","object":"chat.completion.chunk","created":1760000000,"model":"gpt-4o-2024-08-06",` +
+		`"system_fingerprint":"fp_0123456789","choices":[{"index":0,"delta":{"content":" %d"},"finish_reason":null}]}` + "\n\n"
+	const end = `data: {"choices":[{"index":0,"delta":{},"finish_reason":"stop"}]}` + "\n\ndata: [DONE]\n\n"
+
+	var writing sync.WaitGroup
+	locks := sitetest.OpenLocks(b, redistest.Start(b))
+	guard := httplock.New(locks, keyfuncs.Header("Idempotency-Key"), middleware.WithReplay(replay.New(locks, time.Minute)))
+	srv := httptest.NewServer(guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "text/event-stream")
+		id := rand.Text()
+		for i := range tokens {
+			fmt.Fprintf(w, event, id, i*7919%10007)
+		}
+
+		writing.Done()
+		writing.Wait()
+		fmt.Fprint(w, end)
+	})))
+	defer srv.Close()
+
+	stream := func() {
+		r, _ := http.NewRequest(http.MethodPost, srv.URL, nil) // the URL is valid
+		r.Header.Set("Idempotency-Key", rand.Text())
+		resp, err := srv.Client().Do(r)
+		if err != nil {
+			b.Error(err)
+			writing.Done()
+			return
+		}
+		defer resp.Body.Close()
+
+		if resp.StatusCode != http.StatusOK {
+			b.Error(resp.Status)
+			writing.Done()
+		}
+		_, _ = io.Copy(io.Discard, resp.Body)
+	}
+
+	peakHeap := watchHeap()
+	for b.Loop() {
+		writing.Add(streams)
+		var clients sync.WaitGroup
+		for range streams {
+			clients.Go(stream)
+		}
+		clients.Wait()
+	}
+	b.ReportMetric(float64(peakHeap())/(1<<20), "peak-heap-MiB")
+}
+
+// watchHeap samples the size of the heap until stop is called. stop returns the largest sample in bytes.
+func watchHeap() (stop func() uint64) {
+	result := make(chan uint64)
+	go func() {
+		sample := []metrics.Sample{{Name: "/memory/classes/heap/objects:bytes"}}
+		var peak uint64
+		for {
+			metrics.Read(sample)
+			peak = max(peak, sample[0].Value.Uint64())
+			select {
+			case result <- peak:
+				return
+			case <-time.After(time.Millisecond):
+			}
+		}
+	}()
+	return func() uint64 { return <-result }
 }
 
 // sameKey returns a function that always returns the same Idempotency-Key.

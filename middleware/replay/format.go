@@ -291,7 +291,11 @@ func (b body) encode(e *encoder) {
 		return
 	}
 
-	block := b.joined().Compress()
+	block, err := blocks.Recompress(b)
+	if err != nil {
+		panic(err) // Only a block from a store can be damaged.
+	}
+
 	coding := byte(plain)
 	if block.Compressed() {
 		coding = compressed

@@ -120,6 +120,23 @@ func Join(all []Block) (Block, error) {
 	return joined, nil
 }
 
+// Recompress returns one block with the content of all blocks, compressed as by [Block.Compress].
+//
+// Long bodies wait for each other while they are still compressed. Otherwise streams that end
+// together would all wait for the codecs, each with its whole uncompressed body in memory.
+func Recompress(all []Block) (Block, error) {
+	if Len(all) > MaxSize {
+		longBodies <- struct{}{}
+		defer func() { <-longBodies }()
+	}
+
+	joined, err := Join(all)
+	return joined.Compress(), err
+}
+
+// longBodies has one element for each long body that Recompress is working on.
+var longBodies = make(chan struct{}, codecConcurrency)
+
 // Len returns the number of body bytes in all blocks.
 func Len(all []Block) (n int) {
 	for _, b := range all {
@@ -180,7 +197,9 @@ func (b Block) decode(dst []byte) error {
 
 // The codecs are safe for concurrent use and have no goroutines. They are not created on first
 // use, because their channels would then belong to the testing/synctest bubble of that caller.
-var encoder, decoder = newCodecs(min(runtime.GOMAXPROCS(0), 16))
+var encoder, decoder = newCodecs(codecConcurrency)
+
+var codecConcurrency = min(runtime.GOMAXPROCS(0), 16)
 
 func newCodecs(concurrency int) (*zstd.Encoder, *zstd.Decoder) {
 	e, encoderErr := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(concurrency), zstd.WithEncoderLevel(zstd.SpeedFastest),
