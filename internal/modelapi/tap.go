@@ -192,7 +192,7 @@ func (t *Tap) WriteString(s string) (n int, err error) {
 }
 
 func (t *Tap) ReadFrom(src io.Reader) (int64, error) {
-	return io.Copy(struct{ io.Writer }{t}, src)
+	return respwriter.Copy(t, src)
 }
 
 func (t *Tap) FlushError() error {

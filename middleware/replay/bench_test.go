@@ -19,6 +19,7 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/redislock"
@@ -65,6 +66,24 @@ func BenchmarkFirst(b *testing.B) {
 	for name, opts := range map[string][]middleware.Option{"lock": nil, "replay": {middleware.WithReplay(replay.New(locks, time.Minute))}} {
 		b.Run(name, func(b *testing.B) {
 			request(b, httplock.New(locks, keyfuncs.Header("X-User"), opts...)(answering(body)), rand.Text)
+		})
+	}
+}
+
+// BenchmarkRelay measures a first request whose handler relays 200 bytes with io.Copy.
+func BenchmarkRelay(b *testing.B) {
+	text := strings.Repeat("x", 200)
+	relay := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		upstream := struct{ io.Reader }{strings.NewReader(text)} // like a response body, it has no WriteTo
+		_, _ = io.Copy(w, upstream)
+	})
+
+	for name, feature := range map[string]middleware.Option{
+		"replay": middleware.WithReplay(replay.New(nil, time.Second)),
+		"join":   middleware.WithJoin(join.New(nil)),
+	} {
+		b.Run(name, func(b *testing.B) {
+			request(b, httplock.New(memlock.New(), keyfuncs.Header("X-User"), feature)(relay), rand.Text)
 		})
 	}
 }

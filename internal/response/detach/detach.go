@@ -100,4 +100,4 @@ func (w *Writer) FlushError() error {
 }
 
 func (w *Writer) WriteString(s string) (int, error)     { return w.Write([]byte(s)) }
-func (w *Writer) ReadFrom(src io.Reader) (int64, error) { return io.Copy(struct{ io.Writer }{w}, src) }
+func (w *Writer) ReadFrom(src io.Reader) (int64, error) { return respwriter.Copy(w, src) }

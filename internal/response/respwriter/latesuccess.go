@@ -97,7 +97,7 @@ func (w *Writer) begin(status int) {
 
 // copyLate passes src through Write, so that the body is scanned.
 func (w *Writer) copyLate(src io.Reader) (int64, error) {
-	n, err := io.Copy(struct{ io.Writer }{w}, src)
+	n, err := Copy(w, src)
 	w.late.Wrote(nil, err)
 	return n, err
 }
