@@ -171,22 +171,3 @@ func unescapePathValue(r *http.Request, value string) string {
 	}
 	return value
 }
-
-// Query returns a Func that reads a query parameter. A parameter with several different values,
-// and a query that cannot be decoded, are ErrMalformed. Query panics if the name is empty.
-func Query(name string) Func {
-	mustName("Query", name)
-	const source = "query parameter"
-	return func(r *http.Request) (string, error) {
-		if r.URL == nil || r.URL.RawQuery == "" {
-			return "", missing(source, name)
-		}
-
-		// URL.Query drops the pairs that it cannot decode, but other parsers keep them.
-		query, err := url.ParseQuery(r.URL.RawQuery)
-		if err != nil {
-			return "", malformed(source, name, "the query cannot be decoded")
-		}
-		return singleValue(source, name, query[name])
-	}
-}

@@ -122,7 +122,10 @@ func TestErrorsNeverShowTheValue(t *testing.T) {
 }
 
 func TestQuery(t *testing.T) {
-	const undecodable = `keyfuncs: query parameter "session": malformed: the query cannot be decoded`
+	const (
+		semicolon = `keyfuncs: query parameter "session": malformed: a ";" in the query makes the value ambiguous; encode it as %3B`
+		percent   = `keyfuncs: query parameter "session": malformed: a "%" in the query starts no valid escape; encode it as %25`
+	)
 	for query, want := range map[string]want{
 		"session=s1":              is("s1"),
 		"a=1&session=s+1%2F":      is("s 1/"),
@@ -135,13 +138,38 @@ func TestQuery(t *testing.T) {
 		"session=s1&session=s2":   malformed(`keyfuncs: query parameter "session": malformed: given more than once`),
 		"session=s1&session=":     malformed(`keyfuncs: query parameter "session": malformed: given more than once`),
 		"session=s1&s%65ssion=s2": malformed(`keyfuncs: query parameter "session": malformed: given more than once`),
-		"session=%zz":             malformed(undecodable),
-		"session=s1;session=s2":   malformed(undecodable),
+
+		"session=s1&sort=name;asc":    is("s1"),
+		"off=50%&100%&session=s1":     is("s1"),
+		"session=s1&a=b;session=s1":   is("s1"),
+		"session=s1&a=session;b":      is("s1"),
+		"sort=name;asc":               missing(`keyfuncs: query parameter "session": missing`),
+		"session=s1&session=s2&a=;":   malformed(`keyfuncs: query parameter "session": malformed: given more than once`),
+		"session=s1;session=s2":       malformed(semicolon),
+		"session=s1&a=b;session=s2":   malformed(semicolon),
+		"session=s1&a=b;s%65ssion=s2": malformed(semicolon),
+		"session=s1&session=s1;a=b":   malformed(semicolon),
+		"a=b;session=s1":              malformed(semicolon),
+		"session=%zz":                 malformed(percent),
+		"session=s1&session=s2%":      malformed(percent),
+		"session=s1&s%u0065ssion=s2":  malformed(percent),
 	} {
 		r := request()
 		r.URL.RawQuery = query
 		t.Run(query, func(t *testing.T) { want.check(t, keyfuncs.Query("session"), r) })
 	}
+}
+
+// net/url reads no parameter of such a query, but other parsers do.
+func TestQueryWithTooManyParameters(t *testing.T) {
+	r := request()
+	r.URL.RawQuery = "session=s1" + strings.Repeat("&a=1", 10_000)
+	if r.URL.Query().Has("session") {
+		t.Skip("this version of Go does not limit the number of parameters")
+	}
+
+	want := malformed(`keyfuncs: query parameter "session": malformed: the query has too many parameters`)
+	want.check(t, keyfuncs.Query("session"), r)
 }
 
 func TestMethodAndPath(t *testing.T) {
