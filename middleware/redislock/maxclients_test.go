@@ -3,6 +3,7 @@ package redislock_test
 import (
 	"context"
 	"crypto/rand"
+	"crypto/tls"
 	"fmt"
 	"io"
 	"net"
@@ -10,6 +11,7 @@ import (
 	"net/http/httptest"
 	"regexp"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -50,16 +52,24 @@ func (c distantSocket) SyscallConn() (syscall.RawConn, error) { return c.socket.
 
 // withAndWithoutTLS runs test with a server that allows 20 connections.
 func withAndWithoutTLS(t *testing.T, test func(*testing.T, *redistest.Server, *redis.Client)) {
+	withTransports(t, []string{"TCP", "TLS"}, test)
+}
+
+// withTransports is like withAndWithoutTLS, but also knows the transport "tunnel".
+func withTransports(t *testing.T, names []string, test func(*testing.T, *redistest.Server, *redis.Client)) {
 	t.Parallel()
-	for _, name := range []string{"TCP", "TLS"} {
+	for _, name := range names {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			config, tlsAddr, trust := tlsPort(t)
 			server := redistest.Start(t, append(config, "maxclients 20")...)
 			o := &redis.Options{Addr: server.Addr(), PoolSize: 20}
-			if name == "TLS" {
+			switch name {
+			case "TLS":
 				o.Addr = tlsAddr
 				o.TLSConfig = trust
+			case "tunnel":
+				o.Addr = startTunnel(t, tlsAddr, trust)
 			}
 			o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
 				conn, err := redis.NewDialer(o)(ctx, network, addr)
@@ -71,6 +81,44 @@ func withAndWithoutTLS(t *testing.T, test func(*testing.T, *redistest.Server, *r
 			test(t, server, newClient(t, o))
 		})
 	}
+}
+
+// startTunnel returns the address of a proxy that adds TLS. Like stunnel, it resets a client's
+// connection if the TLS handshake with the server fails.
+func startTunnel(t *testing.T, tlsAddr string, trust *tls.Config) string {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	var goroutines sync.WaitGroup
+	t.Cleanup(func() {
+		_ = listener.Close()
+		goroutines.Wait()
+	})
+
+	forward := func(client net.Conn) {
+		defer client.Close()
+		defer context.AfterFunc(t.Context(), func() { _ = client.Close() })()
+		server, err := tls.Dial("tcp", tlsAddr, trust)
+		if err != nil {
+			_ = client.(*net.TCPConn).SetLinger(0)
+			return
+		}
+
+		goroutines.Go(func() {
+			defer server.Close()
+			_, _ = io.Copy(server, client)
+		})
+		_, _ = io.Copy(client, server)
+	}
+	goroutines.Go(func() {
+		for {
+			client, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			goroutines.Go(func() { forward(client) })
+		}
+	})
+	return listener.Addr().String()
 }
 
 func openRedsync(t *testing.T, client *redis.Client, events *guardtest.Events) lock.Locker {
@@ -121,7 +169,7 @@ func chatPod(t *testing.T, l lock.Locker) func(user int) int {
 }
 
 func TestChatRecoversFromABurstAtMaxclients(t *testing.T) {
-	withAndWithoutTLS(t, func(t *testing.T, _ *redistest.Server, client *redis.Client) {
+	withTransports(t, []string{"TCP", "TLS", "tunnel"}, func(t *testing.T, _ *redistest.Server, client *redis.Client) {
 		for range 6 { // the application's own connections
 			conn := client.Conn()
 			defer conn.Close()

@@ -25,6 +25,7 @@ type Connections struct {
 	lastDrop atomic.Pointer[time.Time]
 
 	silentSince atomic.Int64 // start of the latest command that met a silent connection
+	resetSince  atomic.Int64 // first of the consecutive resets of new connections, or 0
 }
 
 // ClosedCount returns the number of connections that have been closed so far.
@@ -164,7 +165,9 @@ func (c *trackedConn) Read(b []byte) (int, error) {
 		at := now()
 		c.received.Store(at)
 		if sent := c.sent.Swap(0); sent != 0 {
-			c.firstRoundTrip.CompareAndSwap(0, at-sent)
+			if first := c.firstRoundTrip.CompareAndSwap(0, at-sent); first {
+				c.owner.noteAccepted(c.pool)
+			}
 		}
 	}
 	c.checkSilence(err)
@@ -175,8 +178,15 @@ func (c *trackedConn) Read(b []byte) (int, error) {
 // checkHandshake closes a connection whose first command has failed without a reply. That happens
 // to every new connection of a stall, so it cannot wait for the collection of the [connHandle].
 func (c *trackedConn) checkHandshake(err error) {
-	if err != nil && c.sent.Load() != 0 && c.firstRoundTrip.Load() == 0 {
+	if err == nil || c.firstRoundTrip.Load() != 0 {
+		return
+	}
+
+	if c.sent.Load() != 0 {
 		c.failHandshake(err)
+	}
+	if closedDuringHandshake(err) {
+		c.owner.noteReset()
 	}
 }
 

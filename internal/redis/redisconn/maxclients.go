@@ -52,6 +52,30 @@ func (cs *Connections) checkDialError(err error) error {
 	return fullError{err.Error() + ": the server closed a new connection, which over TLS can mean max number of clients reached"}
 }
 
+// fullAfterResets is how long new connections must be reset before the server counts as full.
+const fullAfterResets = time.Second
+
+// noteReset handles a new connection that was closed before its first reply. A TLS tunnel, such as
+// stunnel, passes on the refusal of a full server in that way. A proxy that fails briefly looks the
+// same, but the pools then need their open connections. So only lasting resets close spare connections.
+func (cs *Connections) noteReset() {
+	at := now()
+	cs.resetSince.CompareAndSwap(0, at)
+
+	since := cs.resetSince.Load()
+	if since != 0 && time.Duration(at-since) >= fullAfterResets {
+		cs.makeRoom()
+	}
+}
+
+// noteAccepted ends a series of resets, unless p retains no connection. Such a pool sends probes. It
+// can take the server's last free connection again and again, while another pool gets none.
+func (cs *Connections) noteAccepted(p *pool) {
+	if p.retention.Count > 0 {
+		cs.resetSince.Store(0)
+	}
+}
+
 // closedDuringHandshake reports whether the server has accepted a TCP connection and then closed it.
 func closedDuringHandshake(err error) bool {
 	if failed, ok := base.As[*net.OpError](err); ok && failed.Op == "dial" {

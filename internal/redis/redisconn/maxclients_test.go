@@ -3,14 +3,17 @@ package redisconn_test
 import (
 	"context"
 	"net"
+	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 )
 
 // A proxy without a server can reset a connection before the dial has returned.
@@ -53,4 +56,61 @@ func TestSentinelOutageBehindAProxyIsNotAFullServer(t *testing.T) {
 	err = endpoint.NewClient(1).Ping(t.Context()).Err()
 	require.ErrorContains(t, err, "sentinels")
 	require.False(t, redisconn.IsServerFull(err), err)
+}
+
+// A resetConn is a connection that a proxy has accepted and then reset.
+type resetConn struct{ net.Conn }
+
+func (resetConn) Read([]byte) (int, error)  { return 0, syscall.ECONNRESET }
+func (resetConn) Write([]byte) (int, error) { return 0, syscall.ECONNRESET }
+
+func TestOnlyLastingResetsCloseSpareConnections(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		var resets atomic.Bool
+		link := store.NewLink()
+		link.Delay(0, time.Millisecond) // A connection counts as accepted when it has a round-trip time.
+		o := link.Options()
+		dial := o.Dialer
+		o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			if resets.Load() {
+				conn, _ := net.Pipe()
+				return resetConn{conn}, nil
+			}
+			return dial(ctx, network, addr)
+		}
+		app := redis.NewClient(o)
+		defer app.Close()
+		endpoint := redisconn.FromClient(app, time.Minute)
+		defer endpoint.Close()
+
+		connect := func(retained int, reset bool) {
+			resets.Store(reset)
+			client := endpoint.Retain(endpoint.NewClient(1), redisconn.Retention{Count: retained})
+			err := client.Ping(t.Context()).Err()
+			require.Equal(t, reset, err != nil, err)
+			require.NoError(t, endpoint.CloseClient(client))
+			synctest.Wait()
+		}
+		idle := endpoint.NewClient(3)
+		conns := []*redis.Conn{idle.Conn(), idle.Conn(), idle.Conn()}
+		for _, conn := range conns {
+			require.NoError(t, conn.Ping(t.Context()).Err())
+			defer conn.Close()
+		}
+
+		for range 5 { // The proxy fails for 900 ms at a time.
+			connect(1, true)
+			time.Sleep(900 * time.Millisecond)
+			connect(1, true)
+			connect(1, false)
+		}
+		require.Equal(t, 3, store.Servers[0].CurrentConnectionCount())
+
+		connect(1, true)
+		time.Sleep(time.Second)
+		connect(0, false) // a probe
+		connect(1, true)
+		require.Equal(t, 1, store.Servers[0].CurrentConnectionCount())
+	})
 }
