@@ -112,6 +112,26 @@ func TestPaymentsRunOnceAcrossPods(t *testing.T) {
 	})
 }
 
+// Kvrocks replies nil to GETRANGE of a missing key, and Redis replies with an empty string.
+func TestPaymentsAreReplayedIfGetrangeRepliesNil(t *testing.T) {
+	t.Parallel()
+	kvrocks := redistest.Managed{Prelude: `local redis = setmetatable({call = function(command, ...)
+		local reply = redis.call(command, ...)
+		if command == 'GETRANGE' and reply == '' then return false end
+		return reply
+	end}, {__index = redis}) `}
+	client := kvrocks.Client(&redis.Options{Addr: redistest.Start(t).Addr()})
+	t.Cleanup(func() { _ = client.Close() })
+	pod := paymentsPod(t, openRedsync(t, client), counting())
+
+	first := post(pod, "ann", "payment")
+	require.Equal(t, http.StatusOK, first.Code)
+
+	retry := post(pod, "ann", "payment")
+	assert.Equal(t, "true", retry.Header().Get(replay.ReplayedHeader))
+	assert.Equal(t, first.Body.String(), retry.Body.String())
+}
+
 func TestChatIsResumedAndStoppedFromAnotherPod(t *testing.T) {
 	eachLocker(t, func(t *testing.T, a, b lock.Locker) {
 		var seen guardtest.Events

@@ -6,7 +6,8 @@
 --            "d<fence> "        no record; claims up to that fence were dropped
 -- ARGV[1]  the caller's fence
 
-local head = redis.call('GETRANGE', KEYS[1], 0, 20) -- the whole record can be large
+-- The whole record can be large. For a missing key, Kvrocks replies nil instead of "".
+local head = redis.call('GETRANGE', KEYS[1], 0, 20) or ''
 local state, fence_digits = string.match(head, '^([cd])(%d+) ')
 local own_fence = tonumber(ARGV[1])
 local stored_fence = tonumber(fence_digits or '') -- nil for a missing or written record
