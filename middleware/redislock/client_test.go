@@ -306,6 +306,26 @@ func TestIdleLockerBacksOffAfterAWrongPassword(t *testing.T) {
 	})
 }
 
+func TestFailedLoginIsNotBlamedOnSubscribe(t *testing.T) {
+	for password, cause := range map[string]string{"wrong": "WRONGPASS", "": "NOAUTH"} {
+		t.Run(cause, func(t *testing.T) {
+			inBubble(t, func(t *testing.T, f *fake) {
+				f.store.Servers[0].RequireAuth("secret")
+				o := f.options()
+				o.Password = password
+				var seen guardtest.Events
+				l := f.openWith(newClient(t, o), redislock.WithObserver(seen.Observe))
+
+				_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: time.Second, Work: "work"})
+				require.ErrorContains(t, err, cause)
+
+				time.Sleep(time.Minute)
+				assert.Empty(t, guardtest.Of[lock.Degraded](&seen))
+			})
+		})
+	}
+}
+
 func TestUnreadableHooksAreReported(t *testing.T) {
 	t.Parallel()
 	var clients []redis.UniversalClient

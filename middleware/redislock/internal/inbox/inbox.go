@@ -293,7 +293,9 @@ func (in *Inbox) run() {
 		}
 
 		if reason := in.restriction(err, failingSince); reason != nil {
-			in.warnOfPolling(reason)
+			if in.canLogIn() { // Otherwise all commands fail, and the failed requests report the cause.
+				in.warnOfPolling(reason)
+			}
 			pause = forbiddenPause
 			continue
 		}
@@ -438,4 +440,13 @@ func (in *Inbox) restriction(err error, failingSince time.Time) error {
 		}
 	}
 	return nil
+}
+
+// canLogIn reports whether a connection works at all. A wrong password or database makes the
+// server refuse every command, and checkRights cannot distinguish that from a refused script.
+func (in *Inbox) canLogIn() bool {
+	ctx, cancel := lag.WithTimeout(in.ctx, in.hub.Timeouts.Call)
+	defer cancel()
+	err := in.client.Ping(ctx).Err()
+	return err == nil || wire.IsForbidden(err)
 }
