@@ -109,7 +109,8 @@ func (t *Tap) Format() Format {
 // Peek returns the result of a stream of events or JSON lines so far, without ending the response.
 func (t *Tap) Peek() Result {
 	if d := t.streamDecoder(); d != nil {
-		return d.streamResult(false)
+		snapshot := *d // streamResult treats the latest event as the last one, and can mark the decoder as failed.
+		return snapshot.streamResult(false)
 	}
 	return Result{}
 }

@@ -305,3 +305,14 @@ func TestOnFinalRunsBeforeTheClientGetsTheFinalEvent(t *testing.T) {
 		})
 	}
 }
+
+// In a stream of an unknown API, an event named "error" is a failure only if it is the last one.
+func TestPeekDoesNotChangeTheResult(t *testing.T) {
+	_, w, tap := stream(t, false)
+
+	write(t, w, "event: error\ndata: item 1 was skipped\n\n")
+	require.True(t, tap.Peek().Failed)
+
+	write(t, w, "data: item 2\n\n")
+	require.True(t, tap.End().Complete)
+}
