@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/held"
 	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/request/ginctx"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -91,7 +92,9 @@ func (f *fallbackLocker) acquire(ctx context.Context, key string, o lock.Options
 func (f *fallbackLocker) acquireSecondary(ctx context.Context, key string, o lock.Options, primaryErr error) (lock.Lease, error) {
 	out := f.primaryFailed()
 	// Hide an outer guard's lease, because memlock derives fences from the lease in ctx.
-	lease, err := f.secondary.Acquire(lock.NewContext(ctx, nil), key, o)
+	// lock.NewContext would also hide the request's keys from lock.Do.
+	ctx = context.WithValue(ctx, held.LeaseKey{}, held.None{})
+	lease, err := f.secondary.Acquire(ctx, key, o)
 	switch {
 	case err == nil:
 		return &fallbackLease{lease, out, primaryErr}, nil
@@ -104,7 +107,7 @@ func (f *fallbackLocker) acquireSecondary(ctx context.Context, key string, o loc
 // interrupt tries the secondary first, because every local handler holds its key
 // there. After a success, a second call could interrupt the next holder.
 func (f *fallbackLocker) interrupt(ctx context.Context, key string) (bool, error) {
-	if held, err := f.secondary.Interrupt(ctx, key); held && err == nil {
+	if found, err := f.secondary.Interrupt(ctx, key); found && err == nil {
 		return true, nil
 	}
 	return f.primary.Interrupt(ctx, key)

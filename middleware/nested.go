@@ -8,6 +8,7 @@ import (
 	"reflect"
 	"sync/atomic"
 
+	"github.com/reqlock/reqlock/internal/base/held"
 	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/internal/stores/pending"
@@ -15,7 +16,7 @@ import (
 )
 
 // A scope is the context with which a guard acquires its key. The handler's context
-// descends from it, so inner guards can find what the outer guards hold.
+// descends from it, so inner guards and lock.Do can find what the outer guards hold.
 type scope struct {
 	guard.Context
 	guard *Guard
@@ -24,12 +25,17 @@ type scope struct {
 
 	shared    bool        // whether the response goes through a Sharer
 	holdsSlot atomic.Bool // whether the request has a slot of the guard's pool
+	released  atomic.Bool // whether the release of lease has started
 
 	// Inner guards can set these fields, possibly from other goroutines.
+	innerResults  atomic.Uint32                  // union of innerRan and innerAnswered
 	pendingRecord atomic.Pointer[pending.Signal] // write that must precede the release, or nil
-	innerRan      atomic.Bool                    // whether an inner guard has run its handler
-	innerAnswered atomic.Bool                    // whether an inner guard has responded without its handler
 }
+
+const (
+	innerRan      = 1 << iota // An inner guard has run its handler.
+	innerAnswered             // An inner guard has responded without its handler.
+)
 
 func (req *request) newScope() *scope {
 	g := req.guard
@@ -57,6 +63,9 @@ type scopeKey struct{}
 func (s *scope) Value(key any) any {
 	if _, ok := key.(scopeKey); ok {
 		return s
+	}
+	if q, ok := key.(*held.Query); ok && s.lease != nil && q.Matches(s.guard.locks, s.key) {
+		return held.Hold{Lease: s.lease, Released: &s.released}
 	}
 	return s.Context.Value(key)
 }
@@ -110,14 +119,14 @@ func reportToOuter(ctx context.Context, out outcome) {
 	}
 
 	if out.ran && !out.answeredByInner {
-		s.innerRan.Store(true)
+		s.innerResults.Or(innerRan)
 	} else {
-		s.innerAnswered.Store(true)
+		s.innerResults.Or(innerAnswered)
 	}
 }
 
 // answeredByInner reports whether an inner guard has rejected, joined or replayed the request.
-func (s *scope) answeredByInner() bool { return s.innerAnswered.Load() && !s.innerRan.Load() }
+func (s *scope) answeredByInner() bool { return s.innerResults.Load() == innerAnswered }
 
 // A denialNote lets an inner guard report that a recorded response is its denial. The status does
 // not show that, because a DenyFunc can write any status.

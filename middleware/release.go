@@ -31,6 +31,7 @@ func (req *request) release(out *outcome) {
 	ctx := context.WithoutCancel(req.r.Context()) // A disconnect must not prevent the release.
 	hold := req.elapsed() - req.acquired
 	req.guard.holds.end(req.key, hold)
+	req.scope.released.Store(true)
 	err := req.releaseLease(ctx, out)
 
 	req.noteResult(out)

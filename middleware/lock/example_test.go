@@ -8,6 +8,31 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
+func ExampleDo() {
+	locks := memlock.New() // or any other Locker
+	ship := func(ctx context.Context) error {
+		return lock.Do(ctx, locks, "order:42", lock.Options{}, func(context.Context) error {
+			fmt.Println("shipped")
+			return nil
+		})
+	}
+
+	// This call acquires the key.
+	fmt.Println(ship(context.Background()))
+
+	// This call runs under the lease of its caller.
+	fmt.Println(lock.Do(context.Background(), locks, "order:42", lock.Options{}, func(ctx context.Context) error {
+		fmt.Println("paid")
+		return ship(ctx)
+	}))
+	// Output:
+	// shipped
+	// <nil>
+	// paid
+	// shipped
+	// <nil>
+}
+
 func ExampleAcquireAll() {
 	ctx := context.Background()
 	locks := memlock.New() // or any other Locker

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base/held"
 	"github.com/reqlock/reqlock/internal/request/ginctx"
 )
 
@@ -33,7 +34,8 @@ const (
 //     until the Locker has detected the failure.
 //   - A lost lease is never acquired again silently.
 type Locker interface {
-	// Acquire waits up to Options.Wait for the key and returns a lease.
+	// Acquire waits up to Options.Wait for the key and returns a lease. It is not reentrant: a
+	// caller that already holds the key waits for itself. [Do] is reentrant.
 	//
 	// Match its errors with [errors.Is]:
 	//   - [ErrBusy], as a [*BusyError] or a [*SameError].
@@ -155,18 +157,26 @@ type Lease interface {
 	Release(ctx context.Context) error
 }
 
-type leaseKey struct{}
-
-// noLease hides an outer lease. With nil, From would continue its search in gin's request.
-type noLease struct{}
-
-// NewContext returns a child of ctx in which [From] finds lease. If lease is nil, From finds
-// nothing. A Locker uses NewContext to create the context of a lease.
+// NewContext returns a child of ctx in which [From] finds lease. A Locker uses NewContext to create
+// the context of a lease.
+//
+// If lease is nil, the child hides all leases in ctx. From then finds nothing, and [Do] acquires
+// its key as a new holder.
 func NewContext(ctx context.Context, lease Lease) context.Context {
 	if lease == nil {
-		return context.WithValue(ctx, leaseKey{}, noLease{})
+		return withoutLeases{ctx}
 	}
-	return context.WithValue(ctx, leaseKey{}, lease)
+	return context.WithValue(ctx, held.LeaseKey{}, lease)
+}
+
+type withoutLeases struct{ context.Context }
+
+func (c withoutLeases) Value(key any) any {
+	switch key.(type) {
+	case held.LeaseKey, *held.Query:
+		return held.None{}
+	}
+	return c.Context.Value(key)
 }
 
 // From returns the lease in ctx. In a guarded handler, pass the request's context or gin's
@@ -177,7 +187,7 @@ func NewContext(ctx context.Context, lease Lease) context.Context {
 //		err = store.Write(ctx, lease.Fence(), order) // refused if a newer holder has written
 //	}
 func From(ctx context.Context) (Lease, bool) {
-	lease, ok := ginctx.Value(ctx, leaseKey{}).(Lease)
+	lease, ok := ginctx.Value(ctx, held.LeaseKey{}).(Lease)
 	return lease, ok
 }
 

@@ -35,6 +35,15 @@ func Request(ctx context.Context) context.Context {
 	return ctx
 }
 
+// Unwrap returns the context of gin's request if ctx is gin's Context itself, and otherwise ctx.
+// Unlike Request, it keeps a descendant, which can have its own deadline and values.
+func Unwrap(ctx context.Context) context.Context {
+	if _, isGin := ctx.(interface{ FullPath() string }); isGin {
+		return Request(ctx)
+	}
+	return ctx
+}
+
 // Route returns gin's route if r comes from ginlock, and r.Pattern otherwise.
 func Route(r *http.Request) string {
 	if route, ok := r.Context().Value(RouteKey{}).(string); ok {

@@ -1,0 +1,54 @@
+package ginlock_test
+
+import (
+	"context"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"time"
+
+	"github.com/gin-gonic/gin"
+	"github.com/stretchr/testify/assert"
+
+	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
+)
+
+func TestDoAcceptsGinsContext(t *testing.T) {
+	for _, contextWithFallback := range []bool{false, true} {
+		locks := memlock.New()
+		client, disconnect := context.WithCancel(t.Context())
+		defer disconnect()
+		do := func(ctx context.Context, key string, fn func(context.Context) error) error {
+			return lock.Do(ctx, locks, key, lock.Options{}, fn)
+		}
+		reenter := func(ctx context.Context) error { return do(ctx, "guarded", context.Cause) }
+
+		router := gin.New()
+		router.ContextWithFallback = contextWithFallback
+		router.POST("/", ginlock.New(locks, keyfuncs.Const("guarded")), func(c *gin.Context) {
+			assert.NoError(t, reenter(c))
+			assert.NoError(t, do(c, "other", reenter))
+			assert.ErrorIs(t, reenter(lock.NewContext(c, nil)), lock.ErrBusy)
+
+			child, cancel := context.WithTimeout(c, time.Hour)
+			defer cancel()
+			assert.NoError(t, do(child, "guarded", func(ctx context.Context) error {
+				_, hasDeadline := ctx.Deadline()
+				assert.True(t, hasDeadline, "a child of gin's Context keeps its deadline")
+				return nil
+			}))
+
+			disconnect()
+			assert.ErrorIs(t, do(c, "other", context.Cause), context.Canceled)
+			c.Status(http.StatusCreated)
+			c.Writer.WriteHeaderNow()
+		})
+
+		w := httptest.NewRecorder()
+		router.ServeHTTP(w, httptest.NewRequestWithContext(client, http.MethodPost, "/", nil))
+		assert.Equal(t, http.StatusCreated, w.Code)
+	}
+}
