@@ -53,6 +53,9 @@ func (e *readError) Unwrap() []error { return []error{ErrMalformed, e.cause} }
 // query and without files. A body of another type is ErrMissing. An unreadable field, or a
 // field with several different values, is ErrMalformed. For the size limit, see [MaxBody].
 //
+// The handler must read the field with r.PostFormValue, because r.FormValue can return a value
+// from the query, which is not locked.
+//
 // The Func changes neither the content of the body nor r.Form. If outer middleware has
 // parsed the form, the Func uses that result.
 func FormValue(name string) Func {

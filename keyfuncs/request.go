@@ -87,6 +87,9 @@ func splitAuthorization(value string) (scheme, token string) {
 // Cookie returns a Func that reads a cookie. The value is hashed with [Hash], because cookies
 // are often secrets. Several cookies with this name and different values are ErrMalformed; a
 // sibling domain can set such a cookie. Cookie panics if the name is empty.
+//
+// The value must stay the same for the whole session. gorilla/sessions and gin-contrib/sessions
+// sign a new value at each Save, so with those libraries, lock the user or the session's ID.
 func Cookie(name string) Func {
 	mustName("Cookie", name)
 	return Hash(func(r *http.Request) (string, error) {

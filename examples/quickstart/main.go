@@ -25,6 +25,7 @@ func main() {
 	router.Use(ginlock.QuietAborts()) // a response that the guard aborts is not a crash
 	router.Use(ginlock.New(locks, keyfuncs.PathValue("order"), middleware.WithWait(time.Second)))
 	router.POST("/orders/:order/pay", func(c *gin.Context) {
+		// A waiting request runs afterwards, so first check that the order is unpaid.
 		time.Sleep(3 * time.Second) // charge the card
 		c.String(200, "paid %s\n", c.Param("order"))
 	})

@@ -5,8 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
-	"net/http/httptest"
+	"os"
+	"os/signal"
+	"syscall"
 	"testing"
 	"time"
 
@@ -39,7 +42,19 @@ func interruptLastEvent(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func shutDownPod(srv *http.Server, locks *redislock.Locker, rdb *redis.Client) error {
+func serveUntilSignal(srv *http.Server, locks io.Closer, rdb *redis.Client) error {
+	signalled, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
+	defer stop()
+
+	failed := make(chan error, 1)
+	go func() { failed <- srv.ListenAndServe() }()
+	select {
+	case err := <-failed:
+		return err
+	case <-signalled.Done():
+		stop() // A second signal ends the process.
+	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), 135*time.Second)
 	defer cancel()
 	return errors.Join(
@@ -54,18 +69,34 @@ func TestDocumentedShutdownFinishesRequests(t *testing.T) {
 	locks, err := redislock.New(rdb)
 	require.NoError(t, err)
 	draining := make(chan struct{})
-	srv := httptest.NewServer(httplock.New(locks, keyfuncs.Const("k"))(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	slowHandler := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.(http.Flusher).Flush()
 		<-draining
 		fmt.Fprint(w, "finished")
-	})))
-	defer srv.Close()
-	srv.Config.RegisterOnShutdown(func() { close(draining) })
-	resp, err := srv.Client().Get(srv.URL)
+	})
+	listening := make(chan struct{})
+	srv := &http.Server{Addr: redistest.FreeAddr(t), Handler: httplock.New(locks, keyfuncs.Const("k"))(slowHandler)}
+	srv.BaseContext = func(net.Listener) context.Context {
+		close(listening)
+		return context.Background()
+	}
+	srv.RegisterOnShutdown(func() { close(draining) })
+
+	served := make(chan error, 1)
+	go func() { served <- serveUntilSignal(srv, locks, rdb) }()
+	select {
+	case <-listening:
+	case err := <-served:
+		t.Fatal(err)
+	}
+	resp, err := http.Get("http://" + srv.Addr)
 	require.NoError(t, err)
 	defer resp.Body.Close()
 
-	require.NoError(t, shutDownPod(srv.Config, locks, rdb))
+	self, err := os.FindProcess(os.Getpid())
+	require.NoError(t, err)
+	require.NoError(t, self.Signal(syscall.SIGTERM))
+	require.NoError(t, <-served)
 	body, err := io.ReadAll(resp.Body)
 	require.NoError(t, err)
 	assert.Equal(t, "finished", string(body))

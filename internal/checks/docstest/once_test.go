@@ -37,13 +37,10 @@ func onceConsume(ctx context.Context, locks lock.Locker, messageID string, sendI
 }
 
 func onceSchedule(ctx context.Context, locks lock.Locker, runner *once.Runner, period string, writeReport func(context.Context) (int, error)) error {
-	lease, err := locks.Acquire(ctx, "job:report", lock.Options{})
-	if err != nil {
-		return err // lock.ErrBusy: this period or an earlier one is running
-	}
-	defer lease.Release(ctx)
-	_, _, err = once.Do(lease.Context(), runner, period, writeReport)
-	return err
+	return lock.Do(ctx, locks, "job:report", lock.Options{}, func(ctx context.Context) error {
+		_, _, err := once.Do(ctx, runner, period, writeReport)
+		return err
+	})
 }
 
 func TestScheduledJobDoesNotOverlapItsNextPeriod(t *testing.T) {

@@ -40,6 +40,6 @@ func TestDocumentedRightsAreEnoughAfterTheSetUp(t *testing.T) {
 
 	restricted := pgtest.Pool(t, url, func(c *pgxpool.Config) { c.ConnConfig.RuntimeParams["role"] = role })
 	require.NoError(t, setUpPostgres(t.Context(), restricted, func(locks lock.Locker) {
-		require.Equal(t, http.StatusCreated, pay(newRouter(locks)).StatusCode)
+		require.Equal(t, http.StatusCreated, pay(newRouter(locks, 0), "k1").StatusCode)
 	}))
 }

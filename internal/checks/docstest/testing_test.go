@@ -23,8 +23,8 @@ import (
 
 // This file runs the tests of docs/guides/testing.md.
 
-// newRouter stands for the reader's service. Its payment takes 100 ms.
-func newRouter(locks lock.Locker) http.Handler {
+// newRouter stands for the reader's service.
+func newRouter(locks lock.Locker, chargeTime time.Duration) http.Handler {
 	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: keyfuncs.Const("ann"), Resource: keyfuncs.PathValue("order")})
 	if err != nil {
 		panic(err)
@@ -32,7 +32,7 @@ func newRouter(locks lock.Locker) http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("POST /orders/{order}/pay", httplock.Wrap(guard)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		select {
-		case <-time.After(100 * time.Millisecond):
+		case <-time.After(chargeTime):
 			w.WriteHeader(http.StatusCreated)
 		case <-r.Context().Done():
 		}
@@ -40,17 +40,29 @@ func newRouter(locks lock.Locker) http.Handler {
 	return mux
 }
 
-func pay(router http.Handler) *http.Response {
+func pay(router http.Handler, idempotencyKey string) *http.Response {
 	w, r := httptest.NewRecorder(), httptest.NewRequest("POST", "/orders/42/pay", nil)
-	r.Header.Set("Idempotency-Key", "k1")
+	r.Header.Set("Idempotency-Key", idempotencyKey)
 	router.ServeHTTP(w, r)
 	return w.Result()
+}
+
+func TestSecondRequestGets429(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		router := newRouter(memlock.New(), time.Minute)
+		first := make(chan *http.Response)
+		go func() { first <- pay(router, "k1") }()
+		synctest.Wait() // The first handler now holds the key.
+
+		assert.Equal(t, 429, pay(router, "k2").StatusCode)
+		assert.Equal(t, 201, (<-first).StatusCode)
+	})
 }
 
 func TestLostLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		locks, response := memlock.New(), make(chan *http.Response)
-		go func() { response <- pay(newRouter(locks)) }()
+		go func() { response <- pay(newRouter(locks, time.Minute), "k1") }()
 		synctest.Wait() // The handler now waits for its provider.
 
 		held, err := locks.Inspect(t.Context(), lock.Query{})
@@ -70,7 +82,7 @@ func (downLocker) Acquire(context.Context, string, lock.Options) (lock.Lease, er
 
 func TestOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		assert.Equal(t, 503, pay(newRouter(downLocker{memlock.New()})).StatusCode)
+		assert.Equal(t, 503, pay(newRouter(downLocker{memlock.New()}, 0), "k1").StatusCode)
 	})
 }
 
@@ -80,7 +92,7 @@ func TestRetryOnAnotherPod(t *testing.T) {
 	for _, replayed := range []string{"", "true"} {
 		locks, err := redislock.New(client)
 		require.NoError(t, err)
-		assert.Equal(t, replayed, pay(newRouter(locks)).Header.Get("Idempotency-Replayed"))
+		assert.Equal(t, replayed, pay(newRouter(locks, 0), "k1").Header.Get("Idempotency-Replayed"))
 		require.NoError(t, locks.Close())
 	}
 }

@@ -114,10 +114,27 @@ func loadInsideTheGuard(store sessions.Store, edit func(http.ResponseWriter, *ht
 }
 
 func guardSessions(locks lock.Locker, manager *scs.SessionManager, routes http.Handler) http.Handler {
-	key := keyfuncs.Join(keyfuncs.Const("session"), keyfuncs.Cookie("session"))
-	noSession := func(r *http.Request) bool { return len(r.CookiesNamed("session")) == 0 }
+	token := func(r *http.Request) string {
+		cookie, err := r.Cookie("session") // the first of several, as in scs
+		if err != nil {
+			return ""
+		}
+		return cookie.Value
+	}
+	session := func(r *http.Request) (string, error) { return token(r), nil }
+	noSession := func(r *http.Request) bool { return token(r) == "" }
+	key := keyfuncs.Join(keyfuncs.Const("session"), keyfuncs.Hash(session))
 	guarded := httplock.New(locks, key, middleware.WithSkip(noSession))
 	return guarded(manager.LoadAndSave(routes))
+}
+
+func sessionIDKey(store sessions.Store) keyfuncs.Func {
+	sessionID := func(r *http.Request) (string, error) {
+		session, _ := store.New(r, "session") // Without a valid cookie, the ID is empty.
+		return session.ID, nil
+	}
+	key := keyfuncs.Join(keyfuncs.Const("session"), keyfuncs.Hash(sessionID))
+	return key
 }
 
 func addGorillaRoute(router *mux.Router, locks lock.Locker, pay http.Handler) {
@@ -165,13 +182,4 @@ func addGateway(mux *http.ServeMux, upstream *url.URL, user keyfuncs.Func, budge
 	}
 	guarded := httplock.New(lock.Open, user, middleware.WithQuota(budget), middleware.WithJoin(join.New(nil)))
 	mux.Handle("POST /v1/", guarded(proxy))
-}
-
-func shipOrder(ctx context.Context, locks lock.Locker, ship func(context.Context) error) error {
-	lease, err := locks.Acquire(ctx, "order:42", lock.Options{Wait: time.Minute})
-	if err != nil {
-		return err
-	}
-	defer lease.Release(ctx)
-	return ship(lease.Context())
 }

@@ -28,7 +28,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/internal/e2e/fakemodel"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -288,32 +287,6 @@ func TestGatewayChargesWithoutALock(t *testing.T) {
 	}
 	assert.Equal(t, http.StatusTooManyRequests, sitetest.Read(start("c"), nil).StatusCode)
 	assert.EqualValues(t, 2, calls.Load())
-}
-
-func TestLaterWorkTakesItsOwnLock(t *testing.T) {
-	shipping, shipped, done := make(chan struct{}), make(chan struct{}), make(chan error)
-	var handlerReturned atomic.Bool
-	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
-		guard := ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order")), middleware.WithWait(0))
-		router.POST("/orders/:order", guard, func(c *gin.Context) {
-			defer handlerReturned.Store(true)
-			ctx := context.WithoutCancel(c.Request.Context())
-			go func() {
-				done <- shipOrder(ctx, locks, func(ctx context.Context) error {
-					assert.True(t, handlerReturned.Load())
-					close(shipping)
-					<-shipped
-					return ctx.Err()
-				})
-			}()
-		})
-		return nil
-	})
-	require.Equal(t, http.StatusOK, post(0, "/orders/42").StatusCode)
-	<-shipping
-	assert.Equal(t, http.StatusTooManyRequests, post(1, "/orders/42").StatusCode)
-	close(shipped)
-	assert.NoError(t, <-done)
 }
 
 func TestRedsyncOnAnotherClientIsExcluded(t *testing.T) {

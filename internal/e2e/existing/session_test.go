@@ -3,6 +3,8 @@ package existing_test
 import (
 	"net/http"
 	"net/http/httptest"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -15,6 +17,7 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
@@ -45,6 +48,63 @@ func TestEditThatWaitsBehindALogout(t *testing.T) {
 				assert.Equal(t, tc.want, postInMemory(service, "/edit", loggedIn).Code, "the waiting edit")
 				assert.Equal(t, http.StatusOK, (<-logout).Code, "the logout")
 				assert.Equal(t, tc.want, postInMemory(service, "/edit", loggedIn).Code, "a later request")
+			})
+		})
+	}
+}
+
+func TestScsServesALoginWithAnUnusableCookie(t *testing.T) {
+	for _, cookie := range []string{"session=", "session=old; session=older"} {
+		response := postInMemory(scsInsideTheGuard(t), "/login", sitetest.Set("Cookie", cookie))
+		assert.Equal(t, http.StatusOK, response.Code, cookie)
+		assert.Len(t, response.Result().Cookies(), 1, cookie)
+	}
+}
+
+// The third click has the cookie from the first response, while the second click is still running.
+func TestClicksWhileGorillaSignsANewCookie(t *testing.T) {
+	for _, tc := range []struct {
+		name      string
+		key       func(sessions.Store) keyfuncs.Func
+		wantItems int
+	}{
+		{"a lock on the cookie loses an item", func(sessions.Store) keyfuncs.Func { return keyfuncs.Cookie("session") }, 2},
+		{"a lock on the ID keeps all items", sessionIDKey, 3},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				store := sessions.NewFilesystemStore(t.TempDir(), []byte("signing key"))
+				var items atomic.Int32 // in the latest saved cart
+				addItem := loadInsideTheGuard(store, func(w http.ResponseWriter, r *http.Request, session *sessions.Session) {
+					count, _ := session.Values["items"].(int32)
+					time.Sleep(400 * time.Millisecond)
+					session.Values["items"] = count + 1
+					assert.NoError(t, session.Save(r, w))
+					items.Store(count + 1)
+				})
+				cart := httplock.New(memlock.New(), tc.key(store))(addItem)
+
+				login := httptest.NewRecorder()
+				r := httptest.NewRequest(http.MethodPost, "/login", nil)
+				session, err := store.New(r, "session")
+				require.NoError(t, err)
+				require.NoError(t, session.Save(r, login))
+				var cookie atomic.Pointer[http.Cookie]
+				cookie.Store(login.Result().Cookies()[0])
+				time.Sleep(time.Second) // The signature includes the time in seconds.
+
+				var clicks sync.WaitGroup
+				for range 3 {
+					clicks.Go(func() {
+						response := postInMemory(cart, "/cart", sitetest.Set("Cookie", "session="+cookie.Load().Value))
+						cookie.Store(response.Result().Cookies()[0])
+					})
+					time.Sleep(250 * time.Millisecond)
+				}
+				clicks.Wait()
+				assert.EqualValues(t, tc.wantItems, items.Load())
+
+				assert.Equal(t, http.StatusBadRequest, postInMemory(cart, "/cart").Code, "without a session")
 			})
 		})
 	}

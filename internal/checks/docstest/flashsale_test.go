@@ -1,0 +1,83 @@
+//go:build full
+
+package docstest_test
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/redsynclock"
+)
+
+// This file holds and runs the flash sale of docs/guides/locking.md.
+
+func flashSale(locks lock.Locker, buy http.HandlerFunc) http.Handler {
+	mux := http.NewServeMux()
+	item := keyfuncs.Join(keyfuncs.Const("item"), keyfuncs.PathValue("item"))
+	guarded := httplock.New(locks, item, middleware.WithWait(30*time.Second), middleware.WithMaxQueue(300))
+	mux.Handle("POST /items/{item}/buy", guarded(http.HandlerFunc(buy)))
+	return mux
+}
+
+func TestFlashSaleSellsExactlyItsStock(t *testing.T) {
+	const buyers, items = 300, 100
+
+	for _, saleTime := range []time.Duration{0, 50 * time.Millisecond} {
+		t.Run(fmt.Sprint(saleTime), func(t *testing.T) {
+			var stock atomic.Int32
+			stock.Store(items)
+			buy := func(w http.ResponseWriter, _ *http.Request) {
+				left := stock.Load()
+				if left == 0 {
+					w.WriteHeader(http.StatusGone)
+					return
+				}
+				time.Sleep(saleTime)
+				stock.Store(left - 1)
+				w.WriteHeader(http.StatusCreated)
+			}
+
+			server := redistest.Start(t)
+			var pods []*httptest.Server
+			for range 2 {
+				locks, err := redsynclock.New(server.Client())
+				require.NoError(t, err)
+				defer locks.Close()
+				pods = append(pods, sitetest.Serve(t, flashSale(locks, buy), false))
+			}
+
+			var mu sync.Mutex
+			statuses := make(map[int]int)
+			var crowd sync.WaitGroup
+			for buyer := range buyers {
+				crowd.Go(func() {
+					pod := pods[buyer%len(pods)]
+					answer := sitetest.Post(pod.Client(), pod.URL+"/items/urn:shop:7/buy")
+					if !assert.NoError(t, answer.Err) {
+						return
+					}
+
+					mu.Lock()
+					defer mu.Unlock()
+					statuses[answer.StatusCode]++
+				})
+			}
+			crowd.Wait()
+			assert.Equal(t, map[int]int{http.StatusCreated: items, http.StatusGone: buyers - items}, statuses)
+		})
+	}
+}

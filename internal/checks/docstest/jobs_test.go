@@ -1,0 +1,136 @@
+package docstest_test
+
+import (
+	"context"
+	"net/http"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/preset"
+)
+
+// This file runs the code of docs/guides/jobs.md.
+
+const (
+	orderWithColons = "urn:shop:42"
+	shipRequest     = "POST /orders/" + orderWithColons + "/ship"
+)
+
+func TestJobsRunOneAfterAnother(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		reindex := func(context.Context) error {
+			time.Sleep(time.Second)
+			return nil
+		}
+		start := time.Now()
+
+		var pods sync.WaitGroup
+		for range 3 {
+			pods.Go(func() { assert.NoError(t, reindexJob(t.Context(), locks, reindex)) })
+		}
+		pods.Wait()
+		assert.Equal(t, 3*time.Second, time.Since(start))
+	})
+}
+
+func TestHandlerAndJobLockTheSameKey(t *testing.T) {
+	server := redistest.Start(t)
+	otherPod := sitetest.OpenLocks(t, server)
+	s := &shop{locks: sitetest.OpenLocks(t, server)}
+	s.sendParcel = func(context.Context, string) error {
+		_, err := otherPod.Acquire(t.Context(), "order:urn%3Ashop%3A42", lock.Options{})
+		assert.ErrorIs(t, err, lock.ErrBusy)
+		return nil
+	}
+	route := shipRoute(s.locks, func(w http.ResponseWriter, r *http.Request) {
+		assert.NoError(t, s.ship(r.Context(), r.PathValue("order")))
+		writeKey(w, r)
+	})
+
+	assert.Equal(t, "order:urn%3Ashop%3A42", call(route, shipRequest).Body.String())
+	assert.NoError(t, s.ship(t.Context(), orderWithColons))
+	assert.ErrorIs(t, s.ship(t.Context(), ""), keyfuncs.ErrMissing)
+}
+
+func TestJobBuildsTheKeyOfAChat(t *testing.T) {
+	session := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
+	guard, err := preset.Chat(memlock.New(), preset.ChatConfig{User: keyfuncs.Header("X-User-ID"), Session: session})
+	require.NoError(t, err)
+	mux := http.NewServeMux()
+	mux.Handle("POST /chats/{chat}", httplock.Wrap(guard)(http.HandlerFunc(writeKey)))
+
+	key, err := chatKey("sso:ann", "urn:chat:7")
+	require.NoError(t, err)
+	assert.Equal(t, key, call(mux, "POST /chats/urn:chat:7", sitetest.Set("X-User-ID", "sso:ann")).Body.String())
+}
+
+func TestWorkAfterTheHandlerHoldsTheRoutesKey(t *testing.T) {
+	for _, restOfHandler := range []time.Duration{0, 5 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			locks := memlock.New()
+			var background sync.WaitGroup
+			var sentAfter time.Duration
+			start := time.Now()
+			startWork := sendReceiptLater(locks, &background, func(ctx context.Context) error {
+				time.Sleep(time.Minute)
+				assert.NoError(t, ctx.Err())
+				sentAfter = time.Since(start)
+				return nil
+			})
+			route := shipRoute(locks, func(w http.ResponseWriter, r *http.Request) {
+				startWork(w, r)
+				time.Sleep(restOfHandler)
+			})
+
+			assert.Equal(t, http.StatusAccepted, call(route, shipRequest).Code)
+			synctest.Wait()
+			assert.Equal(t, http.StatusTooManyRequests, call(route, shipRequest).Code)
+
+			background.Wait()
+			assert.Equal(t, restOfHandler+time.Minute, sentAfter)
+		})
+	}
+}
+
+func TestWorkerRunsOnOnePodAndMovesOn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		var running [2]atomic.Bool
+		startPod := func(ctx context.Context, pod int) {
+			go runOnOnePod(ctx, locks, func(ctx context.Context) error {
+				running[pod].Store(true)
+				defer running[pod].Store(false)
+				<-ctx.Done()
+				return ctx.Err()
+			})
+			synctest.Wait()
+		}
+		first, stopFirst := context.WithCancel(t.Context())
+		defer stopFirst()
+
+		startPod(first, 0)
+		startPod(t.Context(), 1)
+		time.Sleep(time.Minute)
+		assert.True(t, running[0].Load())
+		assert.False(t, running[1].Load())
+
+		stopFirst()
+		time.Sleep(time.Second)
+		synctest.Wait()
+		assert.False(t, running[0].Load())
+		assert.True(t, running[1].Load())
+	})
+}
