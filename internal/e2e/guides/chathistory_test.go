@@ -2,8 +2,8 @@ package guides_test
 
 import (
 	"fmt"
-	"io"
 	"net/http"
+	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -70,40 +70,38 @@ func TestChatFindsTheEarlierQuestionThatTheModelRejects(t *testing.T) {
 	assert.Equal(t, []string{`["next"]`}, s.prompts(p, "filter", "next"))
 }
 
-func TestChatRecoversFromARejectionThatLooksLikeAServerError(t *testing.T) {
-	s, p := startChatPod(t)
-	s.prompts(p, "1", sensitive)
-	assert.Equal(t, []string{`["sensitive\n\nagain"]`}, s.prompts(p, "1", "again"))
-	assert.Equal(t, []string{`["sensitive\n\nagain\n\nnext"]`, `["next"]`}, s.prompts(p, "1", "next"))
-	assert.Equal(t, []string{`["next","ok","last"]`}, s.prompts(p, "1", "last"))
-}
-
 func TestChatKeepsAllQuestionsOfALongOutage(t *testing.T) {
 	s, p := startChatPod(t)
-	s.modelFailure.Store(&serverError)
-	for _, text := range []string{"a", "b", "c"} {
-		s.prompts(p, "1", text)
-	}
+	s.askDuringOutage(p, "1", "why")
+	s.askDuringOutage(p, "1", "again")
 
-	s.modelFailure.Store(nil)
-	assert.Equal(t, []string{`["a\n\nb\n\nc\n\nd"]`}, s.prompts(p, "1", "d"))
+	// A second call for the third message would succeed.
+	s.nextFailure.Store(&serverError)
+	assert.Equal(t, []string{`["why\n\nagain\n\nplease"]`}, s.prompts(p, "1", "please"))
+
+	assert.Equal(t, []string{`["why\n\nagain\n\nplease\n\nnow"]`}, s.prompts(p, "1", "now"))
+	assert.NotContains(t, p.history(t, "1", "@this"), leftOut)
 }
 
 func TestChatAnswersAResendAfterAStopWithoutText(t *testing.T) {
 	s, p := startChatPod(t)
 	s.earlyHeader.Store(true)
-	running := p.send(t, "ann", "POST /chats/1/messages", fmt.Sprintf(`{"id":"%x","text":"hi"}`, "hi"))
-	s.nextCall()
-	p.send(t, "ann", "POST /chats/1/stop", "")
-	_, err := io.ReadAll(running.Body)
-	require.Error(t, err)
+
+	var stop sync.WaitGroup
+	stop.Go(func() {
+		<-s.calls
+		p.send(t, "ann", "POST /chats/1/stop", "")
+	})
+	stopped := p.send(t, "ann", "POST /chats/1/messages", fmt.Sprintf(`{"id":"%x","text":"hi"}`, "hi"))
+	require.Contains(t, bodyOf(t, stopped), "interrupted")
+	stop.Wait()
 
 	assert.Equal(t, []string{`["hi"]`}, s.prompts(p, "1", "hi"))
 	assert.Equal(t, `["hi","ok"]`, p.history(t, "1", "#.text"))
 }
 
-// Each file is the value that a release has stored in Redis for the same conversation.
-// Neither release recorded why a question has no answer.
+// Each file is the value that a release has stored in Redis for the conversation in its name.
+// Before 0.9.0, a history did not record why a question has no answer.
 func TestChatContinuesTheHistoriesOfReleases(t *testing.T) {
 	srv := redistest.Start(t)
 	s, p := startChatPod(t, "REDIS_ADDR="+srv.Addr())
@@ -114,6 +112,11 @@ func TestChatContinuesTheHistoriesOfReleases(t *testing.T) {
 		"0.8.0-rejected": `"first","one","second","ok","next"`,
 		"0.7.0-filtered": `"first","one","next"`,
 		"0.8.0-filtered": `"first","one","next"`,
+		"0.9.0-outage":   `"first","one","why\n\nnext"`,
+		"0.9.0-rejected": `"first","one","second","ok","next"`,
+		"0.9.0-filtered": `"first","one","next"`,
+		"0.9.0-accepted": `"first","one","why\n\nagain","ok","next"`,
+		"0.9.0-stopped":  `"first","one","why\n\nnext"`,
 	} {
 		stored := read(t, "testdata/histories/"+chat+".json")
 		require.NoError(t, srv.Client().Set(t.Context(), `history:"ann":"`+chat+`"`, stored, 0).Err())

@@ -1,6 +1,7 @@
 package guides_test
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
@@ -12,6 +13,12 @@ import (
 func (b tab) focus() {
 	b.t.Helper()
 	b.run(`dispatchEvent(new Event("focus"))`)
+}
+
+// typeOn adds text at the cursor of the field.
+func (b tab) typeOn(text string) {
+	b.t.Helper()
+	b.run(fmt.Sprintf(`document.querySelector("#text").focus(); document.execCommand("insertText", false, %q)`, text))
 }
 
 func TestChatPagesReactToTheUser(t *testing.T) {
@@ -50,7 +57,7 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 			assert.Equal(t, `["hi\n\nmore"]`, s.nextCall().prompt)
 			b.hasText("#text", "")
 			b.doubleClick("#stop")
-			b.endsWith("hi", "Stopped.", "more", "Stopped.")
+			b.endsWith("hi", "more", "Stopped.")
 			s.untilKeysHeld(0)
 			reload(s, b)
 			b.endsWith("hi", "Stopped.", "more", "Stopped.")
@@ -62,10 +69,50 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 			b.hasText("#text", "")
 			call.words <- overflow
 			b.endsWith("hi", chatTooLong)
+			b.hasText("#text", "hi")
 
 			b.say("more")
 			s.nextCall().finish("one")
 			b.endsWith("hi"+leftOut, "more", "one")
+		},
+		"Send empties the field, and the answer keeps new text": func(t *testing.T, s *site, b tab) {
+			b.say("yes")
+			call := s.nextCall()
+			b.hasText("#text", "")
+
+			b.typeOn("yes")
+			call.finish("one")
+			b.endsWith("yes", "one")
+			b.hasText("#text", "yes")
+		},
+		"a failure restores the question once, before new text": func(t *testing.T, s *site, b tab) {
+			const both = "Plan a week in Oslo\n\nWhat does it cost?"
+			b.until(ready)
+			b.skipPauses()
+			s.offline.Store(true)
+			b.say("Plan a week in Oslo")
+			b.typeOn("What does it cost?")
+			b.until(`skipped > 180_000`)
+
+			s.offline.Store(false)
+			b.endsWith(notSent)
+			b.hasText("#text", both)
+
+			b.doubleClick("#send")
+			call := s.nextCall()
+			b.typeOn("And in Bergen?")
+			call.words <- overflow
+			b.endsWith(both, chatTooLong)
+			b.hasText("#text", both+"\n\nAnd in Bergen?")
+		},
+		"Stop keeps new text, and does not restore a saved question": func(t *testing.T, s *site, b tab) {
+			b.say("hi")
+			s.nextCall()
+			b.typeOn("a draft")
+
+			b.doubleClick("#stop")
+			b.endsWith("hi", "Stopped.")
+			b.hasText("#text", "a draft")
 		},
 		"a tab catches up when it gets the focus": func(t *testing.T, s *site, b tab) {
 			second := s.open("1")

@@ -1,6 +1,7 @@
 package guides_test
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"net/http"
@@ -32,6 +33,7 @@ var (
 	wrongKey      = modelError{401, `{"error":{"message":"Incorrect API key provided","type":"invalid_request_error","param":null,"code":"invalid_api_key"}}`}
 	invalidPrompt = modelError{400, `{"error":{"message":"Invalid prompt: your prompt was flagged","type":"invalid_request_error","param":null,"code":"invalid_prompt"}}`}
 	serverError   = modelError{500, `{"error":{"message":"The server had an error","type":"server_error"}}`}
+	rateLimit     = modelError{429, `{"error":{"message":"Rate limit reached for tokens per min. Shorten the prompt, or lower max_completion_tokens.","code":"rate_limit_exceeded"}}`}
 	hiddenReason  = modelError{400, `{"error":{"message":"The provider returned an error"}}`}
 	blocked       = modelError{403, "<h1>Forbidden</h1>"}
 	oldLimit      = modelError{400, `{"error":{"message":"Unsupported parameter: 'max_tokens' is not supported with this model. Use 'max_completion_tokens' instead.","param":"max_tokens","code":"unsupported_parameter"}}`}
@@ -88,10 +90,7 @@ func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 	data, _ := io.ReadAll(r.Body)
 	body := gjson.ParseBytes(data)
 	call := modelCall{body, body.Get("messages.#.content").Raw, make(chan string, 8), new(string)}
-	failure := s.modelFailure.Load()
-	if failure == nil {
-		failure = call.rejection()
-	}
+	failure := cmp.Or(s.nextFailure.Swap(nil), s.modelFailure.Load(), call.rejection())
 	if answer := s.fixedAnswer.Load(); answer != nil {
 		call.finish(*answer)
 	}
@@ -102,7 +101,10 @@ func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 		if failure.status != http.StatusOK {
 			w.Header().Set("Content-Type", "application/json")
 		}
-		w.Header().Set("X-Should-Retry", "false") // The SDK's retries would only slow the tests.
+		w.Header().Set("Retry-After-Ms", "1")
+		if !s.allowsRetry.Load() {
+			w.Header().Set("X-Should-Retry", "false") // Most tests expect one call for each error.
+		}
 		w.WriteHeader(failure.status)
 		_, _ = io.WriteString(w, failure.body)
 		return

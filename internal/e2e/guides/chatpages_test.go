@@ -291,7 +291,7 @@ func sendToFailingModel(s *site, b tab) {
 	s.t.Helper()
 	s.modelFailure.Store(&wrongKey)
 	b.say("hi")
-	b.hasText("#error", "the model is unavailable")
+	b.hasText("#error", unavailable)
 	b.hasText("#text", "hi")
 	s.nextCall()
 	require.Empty(s.t, s.calls, "the model was called again")

@@ -16,6 +16,7 @@ const (
 	cutByLength      = "Cut off: the answer reached the length limit."
 	chatTooLong      = "This chat is too long for the model. Start a new chat, or send a shorter message."
 	questionRejected = "The model rejected this message. Change it, or start a new chat."
+	unavailable      = "The model is unavailable. If this continues, start a new chat."
 )
 
 // ask sends a question to one of Ann's chats. Equal questions have the same ID and Idempotency-Key.
@@ -92,7 +93,6 @@ func TestChatOmitsRejectedQuestionsFromThePrompt(t *testing.T) {
 }
 
 func TestChatExplainsAndLogsTheErrorsOfProviders(t *testing.T) {
-	const unavailable = "the model is unavailable"
 	s, p := startChatPod(t, "OPENAI_API_KEY=test")
 	for i, failure := range []struct {
 		modelError
@@ -109,7 +109,7 @@ func TestChatExplainsAndLogsTheErrorsOfProviders(t *testing.T) {
 		{modelError{200, `data: {"error":{"message":"The input was flagged by moderation"}}` + "\n\n"}, "by moderation", questionRejected},
 		{modelError{404, "404 page not found"}, "OPENAI_BASE_URL, which usually ends with /v1", unavailable},
 		{wrongKey, "invalid_api_key", unavailable},
-		{modelError{429, `{"error":{"message":"Rate limit reached","code":"rate_limit_exceeded"}}`}, "Rate limit reached", unavailable},
+		{rateLimit, "Rate limit reached", unavailable},
 		{modelError{200, ""}, "unexpected EOF", unavailable},
 	} {
 		s.modelFailure.Store(&failure.modelError)
@@ -159,6 +159,52 @@ func TestChatKeepsALimitThatHasWorked(t *testing.T) {
 	s.prompts(p, "1", glitch)
 	call, _ := s.exchange(p, "2", "other", func(c modelCall) { c.finish("two") })
 	assert.EqualValues(t, 2000, call.body.Get("max_tokens").Int())
+}
+
+// The counts are those in the comment of model.ask.
+func TestChatCallsAFailingProviderAFixedNumberOfTimes(t *testing.T) {
+	s, p := startChatPod(t, "OPENAI_MODEL=llama3.2", "OPENAI_INPUT_PRICE=0", "OPENAI_OUTPUT_PRICE=0")
+	s.allowsRetry.Store(true)
+
+	for i, failure := range []struct {
+		modelError
+		calls, withOpenQuestions int
+	}{
+		{serverError, 3, 3},
+		{rateLimit, 3, 3},
+		{fullContext, 1, 2},
+		{invalidPrompt, 1, 2},
+		{hiddenReason, 2, 4},
+	} {
+		s.modelFailure.Store(&failure.modelError)
+		assert.Len(t, s.prompts(p, fmt.Sprint("new", i), "hi"), failure.calls, failure.body)
+
+		chat := fmt.Sprint("open", i)
+		s.modelFailure.Store(&wrongKey)
+		s.prompts(p, chat, "first")
+		s.prompts(p, chat, "second")
+		s.modelFailure.Store(&failure.modelError)
+		assert.Len(t, s.prompts(p, chat, "third"), failure.withOpenQuestions, failure.body)
+	}
+}
+
+func TestChatRenamesTheLimitOnlyAfterARefusal(t *testing.T) {
+	for _, failure := range []struct {
+		modelError
+		parameter string
+	}{
+		{rateLimit, "max_tokens"},
+		{oldLimit, "max_completion_tokens"},
+		{modelError{200, "data: " + oldLimit.body + "\n\n"}, "max_completion_tokens"},
+	} {
+		s, p := startChatPod(t, "OPENAI_MODEL=llama3.2", "OPENAI_INPUT_PRICE=0", "OPENAI_OUTPUT_PRICE=0")
+		s.modelFailure.Store(&failure.modelError)
+		s.prompts(p, "1", "first")
+		s.modelFailure.Store(nil)
+
+		call, _ := s.exchange(p, "2", "second", func(c modelCall) { c.finish("two") })
+		assert.Equal(t, `{"`+failure.parameter+`":2000}`, call.body.Get("{max_tokens,max_completion_tokens}").Raw, failure.body)
+	}
 }
 
 func TestChatReportsAnErrorBehindARefusedLimit(t *testing.T) {

@@ -41,8 +41,10 @@ type site struct {
 	calls chan modelCall
 
 	modelFailure atomic.Pointer[modelError] // response to every call, or nil
+	nextFailure  atomic.Pointer[modelError] // response to the next call only, or nil
 	fixedAnswer  atomic.Pointer[string]     // answer to every valid call, or nil
 	earlyHeader  atomic.Bool                // whether the model sends its header before the first word
+	allowsRetry  atomic.Bool                // whether the SDK can repeat a call after an error
 
 	proxy          *httptest.Server
 	routes         *http.ServeMux
