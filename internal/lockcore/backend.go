@@ -29,9 +29,9 @@ type Backend interface {
 	Acquire(ctx context.Context, c Claim) (fence uint64, err error)
 
 	// Wait blocks until the next attempt is due. This process has found the key
-	// held, most recently at last. attempts starts at 1, and is the argument for
+	// held, most recently at last. step starts at 1, and is the argument for
 	// [Backoff.Delay].
-	Wait(ctx context.Context, key string, attempts int, last time.Time)
+	Wait(ctx context.Context, key string, step int, last time.Time)
 
 	// Extend restarts the TTL. If the claim no longer holds the key, Extend
 	// returns [lock.ErrExpired] or [lock.ErrStolen]. Two calls for one claim can
@@ -79,13 +79,12 @@ type SessionBackend interface {
 // Backoff is an exponential backoff with jitter. It requires 0 < Min <= Max.
 type Backoff struct{ Min, Max time.Duration }
 
-// Delay returns a random pause from Min to Max after a number of failed
-// attempts. The first pause is at most twice Min, and each attempt doubles
-// that limit.
-func (b Backoff) Delay(attempts int) time.Duration {
+// Delay returns a random pause from Min to Max. The pause of step 1 is at most
+// twice Min, and each further step doubles that limit.
+func (b Backoff) Delay(step int) time.Duration {
 	upper := b.Max
-	if b.Min <= b.Max>>attempts { // in this form, the comparison cannot overflow
-		upper = b.Min << attempts
+	if b.Min <= b.Max>>step { // in this form, the comparison cannot overflow
+		upper = b.Min << step
 	}
 
 	lower := max(b.Min, upper/2)

@@ -76,7 +76,7 @@ func TestProcessWithoutOrderReservesAfterAQuarterOfTheWait(t *testing.T) {
 	}
 }
 
-func TestShortQueuePollsOftenAndHasNoPause(t *testing.T) {
+func TestShortQueuePollsOftenAndBarelyPausesReservations(t *testing.T) {
 	for name, c := range map[string]struct {
 		behind int
 		steps  []int

@@ -83,18 +83,18 @@ func (b *backend) Acquire(ctx context.Context, c lockcore.Claim) (uint64, error)
 
 // Wait returns after a notification or the backoff. The backoff covers expired leases
 // and connections that cannot receive notifications.
-func (b *backend) Wait(ctx context.Context, key string, attempts int, last time.Time) {
+func (b *backend) Wait(ctx context.Context, key string, step int, last time.Time) {
 	if ctx.Err() != nil {
 		return
 	}
 	released, listening := b.listener.subscribe(key)
 	defer b.listener.unsubscribe(key)
-	delay := b.config.backoff.Delay(attempts)
+	delay := b.config.backoff.Delay(step)
 	if listening {
 		// If the error persists, the next attempt reports it.
 		if held, err := b.requestNotification(ctx, key); err == nil && !held {
 			// The key was just released, or a transaction still pins its row.
-			delay = min(delay, time.Duration(attempts-1)*time.Millisecond)
+			delay = min(delay, time.Duration(step-1)*time.Millisecond)
 		}
 	}
 	base.SleepOrWake(ctx, delay-time.Since(last), released)

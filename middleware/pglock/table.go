@@ -17,7 +17,8 @@ import (
 // In these statements, %[1]s is the table. The parameters are arrays with one element
 // per claim: $1 has the IDs, $2 the tokens, $3 the TTLs in microseconds, $4 the keys and
 // $5 the tickets.
-// Every statement locks its rows in the order of their IDs, so batches cannot deadlock.
+// Every statement locks keys before reservations, and each kind in the order of their IDs, so
+// batches cannot deadlock.
 const (
 	// The first WHERE clause respects reservations and avoids a write for a busy key. The
 	// clause of ON CONFLICT decides whether the key is free.
@@ -48,21 +49,18 @@ WHERE CASE WHEN l.token IS NULL OR l.expires_at <= now() OR l.token = excluded.t
 RETURNING token, fence, took_over`
 
 	// acquireReservedSQL also ends the reservation of each granted key, and starts the pause. $6 has
-	// the pauses in microseconds. The array in the WHERE clause is built first, so the statement
-	// locks all of its keys before the first reservation.
+	// the IDs of the reservations, and $7 the pauses in microseconds. PostgreSQL builds the arrays
+	// first, so the statement has locked all of its keys when it locks a reservation.
 	acquireReservedSQL = `
 WITH granted AS (` + acquireSQL + `
 ), used AS (
-	SELECT id || decode('00', 'hex') AS id, ticket, pause
-	FROM unnest($1::bytea[], $2::text[], $5::bigint[], $6::bigint[]) AS claim (id, token, ticket, pause)
-	WHERE ticket > 0 AND token = ANY (ARRAY(SELECT token FROM granted))
+	SELECT id FROM %[1]s
+	WHERE id = ANY (ARRAY(SELECT ($6::bytea[])[array_position($2, token)] FROM granted))
+		AND ($5::bigint[])[array_position($6, id)] BETWEEN 1 AND fence
+	ORDER BY id FOR NO KEY UPDATE
 ), ended AS (
-	UPDATE %[1]s AS r SET fence = 0, expires_at = now() + (SELECT pause FROM used WHERE id = r.id) * interval '1 microsecond'
-	WHERE id = ANY (ARRAY(
-		SELECT id FROM %[1]s AS r
-		WHERE id = ANY (ARRAY(SELECT id FROM used)) AND fence >= (SELECT ticket FROM used WHERE id = r.id)
-		ORDER BY id FOR NO KEY UPDATE
-	))
+	UPDATE %[1]s SET fence = 0, expires_at = now() + ($7::bigint[])[array_position($6, id)] * interval '1 microsecond'
+	WHERE id = ANY (ARRAY(SELECT id FROM used))
 )
 SELECT token, fence, took_over FROM granted`
 
@@ -161,8 +159,9 @@ func (t lockTable) acquireStatement(claims []lockcore.Claim) (_ statement, args 
 	sql := acquireSQL
 	args = []any{ids, tokens, ttls, keys, tickets}
 	if anyTicket := slices.Max(tickets) > 0; anyTicket {
+		reservationIDs, pauses := pauseArrays(claims)
 		sql = acquireReservedSQL
-		args = append(args, pauses(claims))
+		args = append(args, reservationIDs, pauses)
 	}
 
 	s := t.statement(byIndex+","+durable, sql)
@@ -223,12 +222,12 @@ func claimArrays(claims []lockcore.Claim) (ids [][]byte, tokens []string, ttls [
 	return ids, tokens, ttls
 }
 
-func pauses(claims []lockcore.Claim) []int64 {
-	microseconds := make([]int64, len(claims))
-	for i, c := range claims {
-		microseconds[i] = c.Pause.Microseconds()
+func pauseArrays(claims []lockcore.Claim) (reservationIDs [][]byte, pauses []int64) {
+	for _, c := range claims {
+		reservationIDs = append(reservationIDs, reservationID(c.Key))
+		pauses = append(pauses, c.Pause.Microseconds())
 	}
-	return microseconds
+	return reservationIDs, pauses
 }
 
 // A reservation is a row of the lock table without a token, so all other statements treat

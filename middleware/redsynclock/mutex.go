@@ -131,8 +131,8 @@ func (b *backend) watchLateAcquire(a *attempt, granted bool) {
 	}()
 }
 
-func (b *backend) Wait(ctx context.Context, _ string, attempts int, last time.Time) {
-	base.Sleep(ctx, b.backoff.Delay(attempts)-time.Since(last))
+func (b *backend) Wait(ctx context.Context, _ string, step int, last time.Time) {
+	base.Sleep(ctx, b.backoff.Delay(step)-time.Since(last))
 }
 
 func (b *backend) Extend(ctx context.Context, c lockcore.Claim) error {
