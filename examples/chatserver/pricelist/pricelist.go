@@ -48,9 +48,14 @@ func Read(path string) (map[string]quota.Price, error) {
 	t := table{prices: make(map[string]quota.Price)}
 	text := strings.NewReplacer("\r\n", "\n", "\r", "\n", "\uFEFF", "", "\u200B", "").Replace(decode(data))
 	for i, line := range strings.Split(text, "\n") {
+		t.line = i + 1
 		if err := t.readLine(comment.ReplaceAllString(line, "")); err != nil {
-			return nil, fmt.Errorf("line %d: %w", i+1, err)
+			return nil, fmt.Errorf("line %d: %w", t.line, err)
 		}
+	}
+
+	if t.decimalCommas && t.ambiguousPoint != nil {
+		return nil, t.ambiguousPoint
 	}
 	if len(t.prices) == 0 {
 		return nil, errors.New("the file has no prices: start it with the line " + header)
@@ -75,7 +80,12 @@ func decode(data []byte) string {
 type table struct {
 	separator rune     // 0 for any white space
 	columns   []string // nil before the header
+	line      int      // number of the current line
 	prices    map[string]quota.Price
+
+	// If any price has a decimal comma, the point in a price such as 1.200 may separate thousands.
+	decimalCommas  bool
+	ambiguousPoint error // error for the first such price
 }
 
 func (t *table) readLine(line string) error {
@@ -161,7 +171,20 @@ func (t *table) readPrice(cells []string) (err error) {
 		if *fields[name], err = ParseAmount(row[name]); err != nil {
 			return fmt.Errorf("%s: %w", name, err)
 		}
+		t.recordDecimalMark(name, row[name])
 	}
 	t.prices[model] = p
 	return nil
+}
+
+// recordDecimalMark records how a price is written. Only the whole file shows whether a point is ambiguous.
+func (t *table) recordDecimalMark(column, price string) {
+	if strings.Contains(price, ",") {
+		t.decimalCommas = true
+	}
+
+	err := checkThousands(price, ".")
+	if err != nil && t.ambiguousPoint == nil {
+		t.ambiguousPoint = fmt.Errorf("line %d: %s: %w", t.line, column, err)
+	}
 }

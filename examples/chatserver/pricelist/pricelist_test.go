@@ -44,11 +44,34 @@ func TestErrorsContainTheLineNumber(t *testing.T) {
 		head + "m,-1,2":        `line 2: input: "-1"`,
 		head + "m,0.0000001,2": "line 2: input",
 		head + "m,2,50,10":     `line 2: the header has no column for "10"`,
-		head + `m,"1,250",2`:   "write 1250 or 1.250",
+		head + `m,"1,250",2`:   "write 1250 or 1.2500",
 		head + `"m,1,2`:        "line 2: a quote",
 		head + "m,1,2\nm,3,4":  `line 3: the model "m"`,
 	} {
 		_, err := read(t, text)
 		assert.ErrorContains(t, err, want)
+	}
+}
+
+func TestPointBeforeThreeDigitsIsAmbiguousAmongDecimalCommas(t *testing.T) {
+	const head = "model;input;output\n"
+	for rows, want := range map[string]string{
+		"m;2,50;1.200":          `line 2: output: "1.200" is ambiguous: write 1200 or 1.2000`,
+		"m;1.200 €;3\nn;0,15;1": `line 2: input: "1.200 €" is ambiguous: write 1200 or 1.2000`,
+	} {
+		_, err := read(t, head+rows)
+		assert.EqualError(t, err, want)
+	}
+
+	for rows, want := range map[string]quota.Micros{
+		"m;2,50;1200":           1_200_000_000,
+		"m;2,50;1.2000":         1_200_000,
+		"m;2,50;0.200":          200_000,
+		"m;2.50;1.200":          1_200_000,
+		"m;2;1.200\nn,v2;1;1.5": 1_200_000,
+	} {
+		prices, err := read(t, head+rows)
+		assert.NoError(t, err, rows)
+		assert.Equal(t, want, prices["m"].Output, rows)
 	}
 }
