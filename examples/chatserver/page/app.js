@@ -7,6 +7,8 @@ import { conversation, fields, save } from "/page/store.js";
 
 const $ = (id) => document.getElementById(id);
 
+const scrollTolerance = 2; // px; browsers round the heights, but not the position
+
 let running = null; // the Message being answered
 
 function current() {
@@ -26,6 +28,7 @@ function show() {
     empty.textContent = "No messages in this session yet.";
     log.append(empty);
   }
+  log.scrollTop = log.scrollHeight;
 }
 
 function entry(who, text) {
@@ -38,12 +41,20 @@ function entry(who, text) {
 }
 
 function showLastAnswer(turn) {
-  const log = $("log");
-  const [body, note] = log.lastChild.children;
+  const answer = $("log").lastChild;
+  const [body, note] = answer.children;
   body.textContent = turn.answer;
   if (note.textContent !== turn.note) note.textContent = turn.note;
-  log.lastChild.classList.toggle("failed", turn.state === "failed" || turn.state === "disconnected");
-  log.scrollTop = log.scrollHeight;
+  answer.classList.toggle("failed", turn.state === "failed" || turn.state === "disconnected");
+  answer.previousSibling.classList.toggle("omitted", Boolean(turn.omitted));
+}
+
+// followLastAnswer shows a change of the last answer. It scrolls to the end, unless the user has scrolled up.
+function followLastAnswer(turn) {
+  const log = $("log");
+  const wasAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight <= scrollTolerance;
+  showLastAnswer(turn);
+  if (wasAtEnd) log.scrollTop = log.scrollHeight;
 }
 
 // answerLastTurn requests the last answer of the conversation, unless it has ended.
@@ -52,7 +63,7 @@ async function answerLastTurn() {
   if (running || !["running", "disconnected"].includes(turn?.state)) return;
   running = new Message(current(), () => {
     save();
-    if (turn === current().turns.at(-1)) showLastAnswer(turn); // A Stop can fail much later.
+    if (turn === current().turns.at(-1)) followLastAnswer(turn); // A Stop can fail much later.
   });
   setRunning(true);
   await running.run();
@@ -63,8 +74,10 @@ async function answerLastTurn() {
 }
 
 function setRunning(on) {
+  const focused = document.activeElement;
   $("stop").disabled = !on; // Stop has its own place, so that a double click on Send cannot reach it.
   for (const id of ["send", "user", "session", "model"]) $(id).disabled = on;
+  if (focused?.disabled) $("text").focus({ preventScroll: true }); // A disabled element cannot keep the focus.
 }
 
 $("composer").addEventListener("submit", (event) => {

@@ -5,8 +5,9 @@ import { answering, explain, ownRun, timing } from "/page/words.js";
 
 // newTurn returns the stored form of a question and its answer. The state is
 // running, complete, failed or disconnected. A disconnected turn can continue.
+// If a turn is omitted, the model does not get it with later questions.
 export function newTurn(question, model) {
-  return { id: newID(), question, model, sent: false, answer: "", lastEventID: "", finishReason: "", state: "running", note: "" };
+  return { id: newID(), question, model, sent: false, answer: "", lastEventID: "", finishReason: "", state: "running", omitted: false, note: "" };
 }
 
 // A Message receives the answer of a conversation's last turn. It calls onChange
@@ -14,7 +15,8 @@ export function newTurn(question, model) {
 export class Message {
   #client;
   #stopped = false;
-  #note = "waiting for the lock…"; // shown while the connection works
+  #attempts = 0;
+  #note = "waiting for the lock or the model…"; // shown while the connection works
 
   constructor({ user, session, turns }, onChange) {
     this.turn = turns.at(-1);
@@ -29,7 +31,8 @@ export class Message {
       this.#update({ state: "complete", note: await this.#receive() });
     } catch (err) {
       const state = err.code === "network" ? "disconnected" : "failed";
-      this.#update({ state, note: this.#stopped ? "stopped" : explain(err) });
+      const omitted = !this.#stopped && !hasAnswer(this.turn) && mayRejectAgain(err);
+      this.#update({ state, omitted, note: this.#stopped ? "stopped" : explain(err) });
     }
   }
 
@@ -50,7 +53,8 @@ export class Message {
       headers,
       fetch: this.#client.fetch,
       onStart: (from) => {
-        role = lastEventID || (sent && !ownRun(from)) ? "resumed" : from;
+        const repeated = sent || this.#attempts > 1;
+        role = lastEventID || (repeated && !ownRun(from)) ? "resumed" : from;
         waited = performance.now() - start;
         this.#note = answering(role);
         this.#update({ note: this.#note });
@@ -67,13 +71,15 @@ export class Message {
 
   // attempt sends one request of the client, and shows why the client has to repeat it.
   async #attempt(url, init) {
+    this.#attempts++;
     let note = "reconnecting…";
     try {
       const response = await fetch(url, init);
       note = response.ok ? this.#note : explain(await responseError(response.clone()), "Retrying");
       return response;
     } finally {
-      if (!this.#stopped) this.#update({ note });
+      const abandoned = this.#stopped || init.signal.aborted; // The client aborts a spare attempt during a long silence.
+      if (!abandoned) this.#update({ note });
     }
   }
 
@@ -93,11 +99,30 @@ export class Message {
   }
 }
 
-// history returns the messages for the model: the complete turns and the last question.
+// mayRejectAgain reports whether the question itself may have caused err, for example by its length.
+// Such a question would make every later message fail too.
+function mayRejectAgain(err) {
+  const wasCutShort = ["network", "interrupted"].includes(err.code) || err.status === 409;
+  return !wasCutShort && !(err.status >= 500);
+}
+
+function hasAnswer(turn) {
+  return turn.answer.trim() !== "";
+}
+
+// history returns the messages for the model, including partial answers. It joins a question
+// without an answer to the next question, because some models require alternating roles.
 function history(turns) {
-  const earlier = turns.filter((turn) => turn.state === "complete").flatMap((turn) => [
-    { role: "user", content: turn.question },
-    { role: "assistant", content: turn.answer },
-  ]);
-  return [...earlier, { role: "user", content: turns.at(-1).question }];
+  const messages = [];
+  let questions = [];
+  for (const turn of turns.slice(0, -1)) {
+    if (turn.omitted) continue;
+    questions.push(turn.question);
+    if (!hasAnswer(turn)) continue;
+    messages.push({ role: "user", content: questions.join("\n\n") }, { role: "assistant", content: turn.answer });
+    questions = [];
+  }
+
+  questions.push(turns.at(-1).question);
+  return [...messages, { role: "user", content: questions.join("\n\n") }];
 }

@@ -23,7 +23,9 @@ const races = {
 // race sends from several tabs at the same moment and shows their progress.
 export async function race(name, model) {
   const buttons = document.querySelectorAll("[data-race]");
-  for (const b of buttons) b.disabled = true;
+  if (buttons[0].ariaDisabled === "true") return;
+  for (const b of buttons) b.ariaDisabled = "true"; // A disabled button would lose the focus.
+
   const tabs = races[name].map(([user, session, i], n) => new Tab(n + 1, user, session, questions[i]));
   document.getElementById("tabs").replaceChildren(...tabs.map((t) => t.element));
 
@@ -40,13 +42,12 @@ export async function race(name, model) {
   await Promise.all(tabs.map((t) => t.run(start, model)));
   over = true;
   draw();
-  for (const b of buttons) b.disabled = false;
+  for (const b of buttons) b.ariaDisabled = null;
 }
 
 // drawSum counts the answers that have started, so a saving appears before they end.
 function drawSum(tabs) {
-  const roles = tabs.filter((t) => t.role && !t.failed).map((t) => t.role);
-  const text = roles.length > 0 ? tally(roles) : "";
+  const text = tabs.some((t) => t.role) ? tally(tabs) : "";
   const sum = document.getElementById("sum");
   if (sum.textContent !== text) sum.textContent = text;
 }
@@ -107,6 +108,7 @@ class Tab {
     } catch (err) {
       this.ended = elapsed();
       this.failed = true;
+      this.interrupted = err.code === "interrupted";
       this.done = explain(err);
       checkStatus();
     }

@@ -26,11 +26,18 @@ export function ownRun(role) {
   return role !== "joined" && role !== "replayed";
 }
 
-// tally summarizes how often the model ran for the given answers.
-export function tally(roles) {
-  const runs = roles.filter(ownRun).length;
-  const saving = runs < roles.length ? `: ${count(roles.length - runs, "call")} saved` : "";
-  return `${count(roles.length, "answer")} from ${count(runs, "model call")}${saving}.`;
+// tally summarizes how often the model ran for the tabs of a scene.
+// An answer that was stopped or has failed has still cost its model call.
+export function tally(tabs) {
+  const started = tabs.filter((tab) => tab.role);
+  const answers = started.filter((tab) => !tab.failed);
+  const runs = started.filter((tab) => ownRun(tab.role)).length;
+  const saved = answers.filter((tab) => !ownRun(tab.role)).length;
+  const saving = saved > 0 ? `: ${count(saved, "call")} saved` : "";
+
+  const interruptedEarly = tabs.some((tab) => tab.interrupted && !tab.role);
+  const caveat = interruptedEarly ? " The stopped message may have called the model too." : "";
+  return `${count(answers.length, "answer")} from ${count(runs, "model call")}${saving}.${caveat}`;
 }
 
 function count(n, thing) {

@@ -200,6 +200,11 @@ func (b *browser) say(text string) {
 	b.do(chromedp.SendKeys(chromedp.CSS("#text"), "\r"))
 }
 
+func (b *browser) click(selector string) {
+	b.t.Helper()
+	b.do(chromedp.Click(chromedp.CSS(selector)))
+}
+
 // follow clicks an element and waits until the next page has loaded.
 func (b *browser) follow(selector string) {
 	b.t.Helper()

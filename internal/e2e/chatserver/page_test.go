@@ -191,7 +191,7 @@ func TestPageTwoTabs(t *testing.T) {
 				assert.Regexp(t, `^(leader|queued|joined): waited .* s, first token after .* s, complete after .* s$`, status)
 			}
 			assert.ElementsMatch(t, tt.roles, roles)
-			b.until(`!document.querySelector("[data-race]").disabled`)
+			b.until(`!document.querySelector("[data-race]").ariaDisabled`)
 			assert.Equal(t, tt.sum, b.texts("#sum")[0])
 			if answers := b.texts(".tab .answer"); tt.button == "twice" {
 				assert.Contains(t, answers[0], "Hello alice,")
@@ -229,7 +229,7 @@ func TestPageReplays(t *testing.T) {
 	race := func(sum string) {
 		t.Helper()
 		b.do(chromedp.Click(chromedp.CSS("[data-race=twice]")))
-		b.until(`document.querySelector("#sum").textContent === "` + sum + `" && !document.querySelector("[data-race]").disabled`)
+		b.until(`document.querySelector("#sum").textContent === "` + sum + `" && !document.querySelector("[data-race]").ariaDisabled`)
 	}
 	race("2 answers from 1 model call: 1 call saved.")
 	first := b.texts(".tab .answer")
@@ -247,6 +247,18 @@ func TestPageInterrupts(t *testing.T) {
 	b.do(chromedp.Click(chromedp.CSS("[data-race=same]")))
 	b.until(`document.querySelectorAll(".tab[data-state=done]").length === 1 && document.querySelectorAll(".tab[data-state=refused]").length === 1`)
 	assert.Equal(t, []string{"Stopped by another tab or by a newer message."}, b.texts(".tab[data-state=refused] .status"))
+	assert.Regexp(t, `^1 answer from (2 model calls\.|1 model call\. The stopped message may have called the model too\.)$`, b.texts("#sum")[0])
+}
+
+func TestPageCountsTheModelCallOfAStoppedAnswer(t *testing.T) {
+	parallel(t)
+	b := openPage(t, startPod(t, "-model-delay", "1h"))
+	b.click("[data-race=twice]")
+	b.until(`document.querySelectorAll(".tab[data-state=answering]").length === 2`)
+
+	b.until(`(fetch("/v1/sessions/tabs/stop", { method: "POST", headers: { "X-User-ID": "alice" } }), true)`)
+	b.until(`document.querySelectorAll(".tab[data-state=refused]").length === 2`)
+	assert.Equal(t, []string{"0 answers from 1 model call."}, b.texts("#sum"))
 }
 
 func TestPageStopsOnlyItsOwnMessage(t *testing.T) {
@@ -322,7 +334,7 @@ func TestTabsShowQuotaErrors(t *testing.T) {
 	b.do(chromedp.Click(chromedp.CSS("[data-race=same]")))
 	b.until(`document.querySelectorAll(".tab[data-state=done]").length === 1 && document.querySelectorAll(".tab[data-state=refused]").length === 1`)
 	assert.Regexp(t, `^Rejected \(429\): the limit is reached: 1 request per minute\.`, b.texts(".tab[data-state=refused] .status")[0])
-	b.until(`!document.querySelector("[data-race=same]").disabled`)
+	b.until(`!document.querySelector("[data-race=same]").ariaDisabled`)
 }
 
 const noBanner = `document.querySelector("#redis[role=status]").textContent === ""`

@@ -1,0 +1,111 @@
+package chatserver
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/chromedp/chromedp"
+	"github.com/stretchr/testify/assert"
+)
+
+const chatIsIdle = `!document.querySelector("#send").disabled`
+
+func TestModelGetsStoppedTurns(t *testing.T) {
+	parallel(t)
+	model := startProvider(t)
+	b := openPage(t, startPod(t, "-upstream", model.url))
+
+	b.say("Write a poem")
+	receive(t, model.calls).send("Roses are")
+	b.untilAnswer("Roses are", "leader: answering…")
+	b.click("#stop")
+	b.untilAnswer("Roses are", "stopped")
+
+	b.say("make it shorter")
+	assert.Equal(t, []string{"user: Write a poem", "assistant: Roses are", "user: make it shorter"}, receive(t, model.calls).prompt)
+
+	b.click("#stop")
+	b.untilAnswer("", "stopped")
+	b.reload()
+	b.say("and funny")
+	assert.Equal(t, []string{"user: Write a poem", "assistant: Roses are", "user: make it shorter\n\nand funny"}, receive(t, model.calls).prompt)
+}
+
+func TestModelGetsFailedQuestionsUnlessItRejectedThem(t *testing.T) {
+	parallel(t)
+	model := startProvider(t)
+	b := openPage(t, startPod(t, "-upstream", model.url))
+
+	b.say("Write a poem")
+	receive(t, model.calls).fail(http.StatusInternalServerError)
+	b.until(chatIsIdle)
+
+	b.say("rejected with a status")
+	receive(t, model.calls).fail(http.StatusBadRequest)
+	b.until(chatIsIdle)
+
+	b.say("rejected with an event")
+	receive(t, model.calls).failInStream()
+	b.until(chatIsIdle)
+
+	b.say("try again")
+	assert.Equal(t, []string{"user: Write a poem\n\ntry again"}, receive(t, model.calls).prompt)
+	assert.Equal(t, []string{"rejected with a status", "rejected with an event"}, b.texts(".entry.omitted p"))
+}
+
+func TestButtonsDoNotLoseTheFocus(t *testing.T) {
+	parallel(t)
+	b := openPage(t, startPod(t, "-model-delay", "1h"))
+
+	b.do(chromedp.SendKeys(chromedp.CSS("#text"), "hello"))
+	b.click("#send")
+	b.untilAnswer("", "leader: answering…")
+	assert.Len(t, b.texts("#text:focus"), 1, "after Send")
+
+	b.click("#stop")
+	b.untilAnswer("", "stopped")
+	assert.Len(t, b.texts("#text:focus"), 1, "after Stop")
+
+	b.click("[data-race=users]")
+	b.until(`document.querySelectorAll(".tab[data-state=answering]").length === 2`)
+	assert.Equal(t, []string{"Two users"}, b.texts("button:enabled:focus"))
+
+	b.click("[data-race=crowd]")
+	assert.Len(t, b.texts(".tab"), 2, "a second scene started during the first")
+}
+
+func TestLogFollowsAnAnswerOnlyFromItsEnd(t *testing.T) {
+	parallel(t)
+	const (
+		log   = `document.querySelector("#log")`
+		atEnd = log + `.scrollHeight - ` + log + `.scrollTop - ` + log + `.clientHeight < 1`
+	)
+	lines := strings.Repeat("line\n", 30)
+	model := startProvider(t)
+	b := openPage(t, startPod(t, "-upstream", model.url))
+	b.say("Write a poem")
+	call := receive(t, model.calls)
+	addLines := func(total int) {
+		call.send(lines)
+		b.untilAnswer(strings.Repeat(lines, total), "leader: answering…")
+	}
+
+	addLines(1)
+	b.until(atEnd)
+
+	b.until(`(` + log + `.scrollTop = 40, true)`)
+	addLines(2)
+	b.until(log + `.scrollTop === 40`)
+
+	b.until(`(` + log + `.scrollTop = 1e6, true)`)
+	addLines(3)
+	b.until(atEnd)
+
+	b.until(`(` + log + `.scrollTop = 40, true)`)
+	b.click("#stop")
+	b.until(chatIsIdle + ` && ` + log + `.scrollTop === 40`)
+
+	b.say("make it shorter")
+	b.until(atEnd)
+}

@@ -1,0 +1,53 @@
+package chatserver
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+)
+
+// These tests follow the page's suggestions for real tabs.
+
+func TestFirstButtonInTwoTabsCallsTheModelOnce(t *testing.T) {
+	parallel(t)
+	s := startService(t)
+	first, second := openPage(t, s.pod), openPage(t, s.pod)
+	assert.Contains(t, first.texts("main")[0], "Press “One message, twice” in both tabs")
+
+	first.click("[data-race=twice]")
+	tokens := receive(t, s.runs)
+	first.until(`document.querySelector("#sum").textContent === "2 answers from 1 model call: 1 call saved."`)
+
+	s.switchPod()
+	second.click("[data-race=twice]")
+	second.until(`document.querySelector("#sum").textContent === "2 answers from 0 model calls: 2 calls saved."`)
+
+	tokens <- "Hi"
+	close(tokens)
+	second.until(`document.querySelectorAll(".tab[data-state=done]").length === 2`)
+	assert.Equal(t, []string{"Hi", "Hi"}, second.texts(".tab .answer"))
+	assert.Empty(t, s.runs, "the model ran again")
+}
+
+func TestChatsOnTwoPodsShareTheLock(t *testing.T) {
+	parallel(t)
+	srv := redistest.Start(t)
+	model := startProvider(t)
+	args := []string{"-redis", srv.Addr(), "-upstream", model.url, "-wait", "1m"}
+	first, second := openPage(t, startPod(t, args...)), openPage(t, startPod(t, args...))
+	assert.Contains(t, first.texts("main")[0], "two different messages, even if their text is the same")
+
+	first.say("hello")
+	call := receive(t, model.calls)
+	second.say("hello")
+	require.Eventually(t, func() bool { return len(srv.Keys("reqlock:*:queue")) == 1 }, 20*time.Second, 10*time.Millisecond)
+	assert.Empty(t, model.calls, "the answers overlap")
+
+	call.finish("one")
+	receive(t, model.calls).send("two")
+	second.untilAnswer("two", "queued: answering…")
+}
