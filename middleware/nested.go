@@ -65,9 +65,22 @@ func (s *scope) Value(key any) any {
 		return s
 	}
 	if q, ok := key.(*held.Query); ok && s.lease != nil && q.Matches(s.guard.locks, s.key) {
-		return held.Hold{Lease: s.lease, Released: &s.released}
+		return held.Hold{Lease: s.lease, Granted: grantedLease(s.lease), Released: &s.released}
 	}
 	return s.Context.Value(key)
+}
+
+// grantedLease returns the Locker's own lease inside the wrappers of a guard.
+func grantedLease(lease lock.Lease) lock.Lease {
+	switch wrapper := lease.(type) {
+	case *limitedLease:
+		return grantedLease(wrapper.Lease)
+	case *pairedLease:
+		return wrapper.Lease
+	case *fallbackLease:
+		return wrapper.Lease
+	}
+	return lease
 }
 
 // fallback returns the lease if it comes from the fallback, and otherwise nil.

@@ -156,3 +156,53 @@ func TestDetachedDoAfterADisconnect(t *testing.T) {
 	require.Len(t, fences, 2)
 	assert.Greater(t, fences[1], fences[0])
 }
+
+// After a disconnect, the lease's context cannot show a loss either.
+func TestDoNoticesALossAfterADisconnect(t *testing.T) {
+	server := redistest.Start(t)
+
+	for name, newLocker := range map[string]func(*testing.T) (locks lock.Locker, loseLease func() error){
+		"memlock": func(t *testing.T) (lock.Locker, func() error) {
+			locks := memlock.New()
+			return locks, func() error {
+				page, err := locks.Inspect(t.Context(), lock.Query{})
+				require.NoError(t, err)
+				_, err = locks.ForceRelease(t.Context(), page.Keys[0].ID)
+				return err
+			}
+		},
+		"redsynclock": func(t *testing.T) (lock.Locker, func() error) {
+			locks, err := redsynclock.New(server.Client())
+			require.NoError(t, err)
+			return locks, locks.Close
+		},
+		"redislock": func(t *testing.T) (lock.Locker, func() error) {
+			locks, err := redislock.New(server.Client())
+			require.NoError(t, err)
+			return locks, locks.Close
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			locks, loseLease := newLocker(t)
+			guard, err := middleware.NewGuard(locks, keyfuncs.Const(name), middleware.WithMaxHold(time.Hour), middleware.WithFallback(memlock.New()))
+			require.NoError(t, err)
+			client, disconnect := context.WithCancel(t.Context())
+			defer disconnect()
+
+			serveUnder(client, t, func(ctx context.Context) {
+				err := lock.Do(ctx, locks, name, lock.Options{}, func(context.Context) error {
+					disconnect()
+					return loseLease()
+				})
+				assert.ErrorIs(t, err, lock.ErrLost)
+
+				lost, _ := lock.From(ctx)
+				_ = lock.Do(context.WithoutCancel(ctx), locks, name, lock.Options{}, func(ctx context.Context) error { // fails on a closed Locker
+					lease, _ := lock.From(ctx)
+					assert.Greater(t, lease.Fence(), lost.Fence(), "the function must not run under the lost lease")
+					return nil
+				})
+			}, guard)
+		})
+	}
+}

@@ -40,7 +40,7 @@ func (l *Locker) Interrupt(ctx context.Context, key string) (bool, error) {
 // count, because another process can hold the key before the reply to its release arrives.
 func (l *Locker) localLease(key string) *lease {
 	if head, ok := l.queue.Head(key); ok {
-		if ls := head.lease.Load(); ls != nil && !ls.hasEnded() {
+		if ls := head.lease.Load(); ls != nil && ls.Ended() == nil {
 			return ls
 		}
 	}

@@ -147,10 +147,11 @@ func (ls *lease) lose(cause error) {
 	ls.reportLoss(cause)
 }
 
-func (ls *lease) hasEnded() bool {
+// Ended implements held.EndReporter.
+func (ls *lease) Ended() error {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	return ls.ended != nil
+	return ls.ended
 }
 
 func (ls *lease) reportLoss(cause error) {

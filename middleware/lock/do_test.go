@@ -245,3 +245,28 @@ func TestDoIgnoresAReleaseThatFailsInAnOutage(t *testing.T) {
 		return nil
 	}))
 }
+
+// The context of a lease inherits the cause of an outer lease.
+func TestDoReentersAfterTheEndOfAnotherKey(t *testing.T) {
+	locks := memlock.New()
+	outer := hold(t, locks, "a")
+
+	whileHolding(outer.Context(), t, locks, "b", func(ctx context.Context) {
+		require.NoError(t, outer.Release(t.Context()))
+		assert.NoError(t, tryDo(context.WithoutCancel(ctx), locks, "b", succeed))
+	})
+}
+
+type prefixingLocker struct{ lock.Locker }
+
+func (l prefixingLocker) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
+	return l.Locker.Acquire(ctx, "tenant:"+key, o)
+}
+
+func TestDoReentersALockerThatChangesItsKeys(t *testing.T) {
+	locks := prefixingLocker{memlock.New()}
+
+	whileHolding(t.Context(), t, locks, "a", func(ctx context.Context) {
+		assert.NoError(t, tryDo(ctx, locks, "a", succeed))
+	})
+}

@@ -152,6 +152,17 @@ func (s *lease) Release(context.Context) error {
 	return nil
 }
 
+// Ended returns the reason why the lease has ended, or nil. lock.Do calls it.
+func (s *lease) Ended() error {
+	switch s.state.Load() {
+	case released:
+		return lock.ErrReleased
+	case revoked:
+		return lock.ErrExpired
+	}
+	return nil
+}
+
 // end cancels the context before the next caller gets the key. It is safe to repeat.
 func (s *lease) end(cause error) {
 	s.cancel(cause)

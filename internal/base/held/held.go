@@ -27,9 +27,17 @@ func (q *Query) Matches(locker any, key string) bool {
 
 // A Hold is a lease that a guard or lock.Do has acquired.
 type Hold struct {
-	Lease any
+	Lease   any // the lease that lock.From returns
+	Granted any // the Locker's own lease, without the wrappers of a guard
 
 	// Released is set before the holder releases the lease. The lease's context cannot show a
 	// release after an earlier cancellation, because a context keeps its first cause.
 	Released *atomic.Bool
+}
+
+// An EndReporter is a lease of a built-in Locker. Its result is exact, whereas the context of a
+// lease can have an earlier cause, or the cause of an outer lease.
+type EndReporter interface {
+	// Ended returns lock.ErrReleased, the cause of the loss, or nil while the key is held.
+	Ended() error
 }

@@ -100,6 +100,9 @@ func (ls *lease) Key() string              { return ls.queueKey.key }
 func (ls *lease) Fence() uint64            { return ls.fence }
 func (ls *lease) Context() context.Context { return ls.ctx }
 
+// Ended implements held.EndReporter.
+func (ls *lease) Ended() error { return ls.locker.renewals.Ended(ls) }
+
 // hold turns a grant into a running lease.
 func (ls *lease) hold(ctx context.Context, grant acquireResult) error {
 	l := ls.locker

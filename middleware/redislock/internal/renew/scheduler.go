@@ -102,6 +102,17 @@ func (s *Scheduler[L]) Remove(lease L) error {
 	return st.Lost
 }
 
+// Ended returns the cause of a loss, lock.ErrReleased after Remove, or nil while the lease is held.
+func (s *Scheduler[L]) Ended(lease L) error {
+	st := lease.state()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if st.Lost == nil && !st.scheduled() {
+		return lock.ErrReleased
+	}
+	return st.Lost
+}
+
 // Interrupt cancels the holder's context. It returns false if the lease is not held.
 func (s *Scheduler[L]) Interrupt(lease L) bool {
 	st := lease.state()
