@@ -28,7 +28,9 @@ type connector struct {
 
 // newConnector copies the options of app.
 func newConnector(app *redis.Client, timeout time.Duration, w *warnings) *connector {
-	return &connector{redisconn.FromClient(app, max(timeout, replyTimeout)), redisconn.HooksOf(app), timeout, w}
+	endpoint := redisconn.FromClient(app, max(timeout, replyTimeout))
+	endpoint.UseOnePool() // Each connection has its own client, but can serve any call.
+	return &connector{endpoint, redisconn.HooksOf(app), timeout, w}
 }
 
 // connect returns a connection that has logged in.

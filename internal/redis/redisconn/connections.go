@@ -186,7 +186,7 @@ func (c *trackedConn) checkHandshake(err error) {
 		c.failHandshake(err)
 	}
 	if closedDuringHandshake(err) {
-		c.owner.noteReset()
+		c.owner.noteReset(c.pool)
 	}
 }
 

@@ -42,6 +42,8 @@ type Endpoint struct {
 	credentials credentials
 	lifetime    context.Context // cancelled by Close
 	cancel      context.CancelFunc
+
+	sharedPool *pool // the pool of all clients after UseOnePool, or nil
 }
 
 // FromClient returns the Endpoint of a single-server or failover client. Its connections are
@@ -91,7 +93,7 @@ func (e *Endpoint) NewClient(poolSize int, adjust ...func(*redis.Options)) *redi
 	o.DisableIdentity = true
 	o.MaintNotificationsConfig = noMaintenance()
 
-	p := &pool{Retention{Count: 1}}
+	p := e.poolOfNewClient()
 	boundDialer(e.lifetime, &o, &e.Connections, p)
 	e.credentials.bound(&o)
 	for _, f := range adjust {

@@ -55,10 +55,15 @@ func (cs *Connections) checkDialError(err error) error {
 // fullAfterResets is how long new connections must be reset before the server counts as full.
 const fullAfterResets = time.Second
 
-// noteReset handles a new connection that was closed before its first reply. A TLS tunnel, such as
-// stunnel, passes on the refusal of a full server in that way. A proxy that fails briefly looks the
-// same, but the pools then need their open connections. So only lasting resets close spare connections.
-func (cs *Connections) noteReset() {
+// noteReset handles a new connection of p that was closed before its first reply. A TLS tunnel, such as
+// stunnel, passes on the refusal of a full server in that way. A failing proxy looks the same, but the
+// pools then need their open connections. So spare connections are closed only if the resets last, and
+// if they leave a pool without any connection.
+func (cs *Connections) noteReset(p *pool) {
+	if cs.isConnected(p) {
+		return
+	}
+
 	at := now()
 	cs.resetSince.CompareAndSwap(0, at)
 
@@ -66,6 +71,17 @@ func (cs *Connections) noteReset() {
 	if since != 0 && time.Duration(at-since) >= fullAfterResets {
 		cs.makeRoom()
 	}
+}
+
+// isConnected reports whether p has an open connection that the server has accepted.
+func (cs *Connections) isConnected(p *pool) bool {
+	for key := range cs.open.Range {
+		conn := key.(*trackedConn)
+		if conn.pool == p && conn.firstRoundTrip.Load() != 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // noteAccepted ends a series of resets, unless p retains no connection. Such a pool sends probes. It
@@ -100,8 +116,19 @@ type Retention struct {
 // minIdle separates an idle connection from one that is between two reads or commands.
 const minIdle = 100 * time.Millisecond
 
-// A pool identifies the connections of one client.
+// A pool identifies connections that can replace each other. By default, each client has its own pool.
 type pool struct{ retention Retention }
+
+// UseOnePool declares that the connections of all clients of e can replace each other. It must be
+// called before NewClient.
+func (e *Endpoint) UseOnePool() { e.sharedPool = e.poolOfNewClient() }
+
+func (e *Endpoint) poolOfNewClient() *pool {
+	if e.sharedPool != nil {
+		return e.sharedPool
+	}
+	return &pool{Retention{Count: 1}}
+}
 
 // Retain sets the Retention of a new client of e before its first use, and returns that client.
 // By default, a client keeps one connection.

@@ -64,39 +64,63 @@ type resetConn struct{ net.Conn }
 func (resetConn) Read([]byte) (int, error)  { return 0, syscall.ECONNRESET }
 func (resetConn) Write([]byte) (int, error) { return 0, syscall.ECONNRESET }
 
+// A resettingProxy resets new connections while resets is true. Open connections keep working.
+type resettingProxy struct {
+	store    *bubble.Store
+	endpoint *redisconn.Endpoint
+	resets   atomic.Bool
+}
+
+func newResettingProxy(t *testing.T) *resettingProxy {
+	p := &resettingProxy{store: bubble.NewStore(t, bubble.Single)}
+	link := p.store.NewLink()
+	link.Delay(0, time.Millisecond) // A connection counts as accepted when it has a round-trip time.
+
+	o := link.Options()
+	dial := o.Dialer
+	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+		if p.resets.Load() {
+			conn, _ := net.Pipe()
+			return resetConn{conn}, nil
+		}
+		return dial(ctx, network, addr)
+	}
+
+	app := redis.NewClient(o)
+	p.endpoint = redisconn.FromClient(app, time.Minute)
+	t.Cleanup(func() {
+		p.endpoint.Close()
+		_ = app.Close()
+	})
+	return p
+}
+
+// occupy opens three idle connections of a new client. Another command of that client needs a fourth.
+func (p *resettingProxy) occupy(t *testing.T) *redis.Client {
+	client := p.endpoint.NewClient(4)
+	for range 3 {
+		conn := client.Conn()
+		t.Cleanup(func() { _ = conn.Close() })
+		require.NoError(t, conn.Ping(t.Context()).Err())
+	}
+	return client
+}
+
+func (p *resettingProxy) openConnections() int {
+	synctest.Wait()
+	return p.store.Servers[0].CurrentConnectionCount()
+}
+
 func TestOnlyLastingResetsCloseSpareConnections(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		store := bubble.NewStore(t, bubble.Single)
-		var resets atomic.Bool
-		link := store.NewLink()
-		link.Delay(0, time.Millisecond) // A connection counts as accepted when it has a round-trip time.
-		o := link.Options()
-		dial := o.Dialer
-		o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-			if resets.Load() {
-				conn, _ := net.Pipe()
-				return resetConn{conn}, nil
-			}
-			return dial(ctx, network, addr)
-		}
-		app := redis.NewClient(o)
-		defer app.Close()
-		endpoint := redisconn.FromClient(app, time.Minute)
-		defer endpoint.Close()
-
+		proxy := newResettingProxy(t)
+		proxy.occupy(t)
 		connect := func(retained int, reset bool) {
-			resets.Store(reset)
-			client := endpoint.Retain(endpoint.NewClient(1), redisconn.Retention{Count: retained})
+			proxy.resets.Store(reset)
+			client := proxy.endpoint.Retain(proxy.endpoint.NewClient(1), redisconn.Retention{Count: retained})
 			err := client.Ping(t.Context()).Err()
 			require.Equal(t, reset, err != nil, err)
-			require.NoError(t, endpoint.CloseClient(client))
-			synctest.Wait()
-		}
-		idle := endpoint.NewClient(3)
-		conns := []*redis.Conn{idle.Conn(), idle.Conn(), idle.Conn()}
-		for _, conn := range conns {
-			require.NoError(t, conn.Ping(t.Context()).Err())
-			defer conn.Close()
+			require.NoError(t, proxy.endpoint.CloseClient(client))
 		}
 
 		for range 5 { // The proxy fails for 900 ms at a time.
@@ -105,12 +129,36 @@ func TestOnlyLastingResetsCloseSpareConnections(t *testing.T) {
 			connect(1, true)
 			connect(1, false)
 		}
-		require.Equal(t, 3, store.Servers[0].CurrentConnectionCount())
+		require.Equal(t, 3, proxy.openConnections())
 
 		connect(1, true)
 		time.Sleep(time.Second)
 		connect(0, false) // a probe
 		connect(1, true)
-		require.Equal(t, 1, store.Servers[0].CurrentConnectionCount())
+		require.Equal(t, 1, proxy.openConnections())
 	})
+}
+
+func TestResetsCloseNothingIfThePoolHasAConnection(t *testing.T) {
+	for name, onePool := range map[string]bool{"one client": false, "two clients in one pool": true} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				proxy := newResettingProxy(t)
+				if onePool {
+					proxy.endpoint.UseOnePool()
+				}
+				client := proxy.occupy(t)
+				if onePool {
+					client = proxy.endpoint.NewClient(1)
+				}
+
+				proxy.resets.Store(true)
+				for range 3 {
+					require.Error(t, client.Ping(t.Context()).Err())
+					time.Sleep(time.Second)
+				}
+				require.Equal(t, 3, proxy.openConnections())
+			})
+		})
+	}
 }
