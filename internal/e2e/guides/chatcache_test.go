@@ -4,6 +4,7 @@ import (
 	"crypto/rand"
 	"io"
 	"net/http"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -68,9 +69,7 @@ func (s *cacheSite) newRouter(client openai.Client) http.Handler {
 	s.assistant = a
 
 	router := gin.New()
-	router.Use(func(c *gin.Context) {
-		c.Set("user", strings.TrimSuffix(strings.TrimPrefix(c.GetHeader("Authorization"), "Bearer "), "-token"))
-	})
+	router.Use(setUserFromToken)
 	router.POST("/chats/:chat/stop", ginlock.Stop(guard))
 	router.POST("/chats/:chat/messages", ginlock.Wrap(guard), func(c *gin.Context) {
 		var params openai.ChatCompletionNewParams
@@ -79,6 +78,16 @@ func (s *cacheSite) newRouter(client openai.Client) http.Handler {
 		}
 	})
 	return router
+}
+
+// setUserFromToken stores a numeric user as an int, and any other user as a string.
+func setUserFromToken(c *gin.Context) {
+	name := strings.TrimSuffix(strings.TrimPrefix(c.GetHeader("Authorization"), "Bearer "), "-token")
+	if id, err := strconv.Atoi(name); err == nil {
+		c.Set("user", id)
+		return
+	}
+	c.Set("user", name)
 }
 
 // post sends a prompt to a pod, in a new chat and with a new Idempotency-Key.
@@ -161,6 +170,14 @@ func TestPromptCacheSeparatesUsersAndPrompts(t *testing.T) {
 	} {
 		assert.True(t, s.callsModel(1, "ann", prompt), difference)
 	}
+}
+
+func TestPromptCacheSeparatesUsersWithNumericIDs(t *testing.T) {
+	s := startCacheSite(t)
+	require.True(t, s.callsModel(0, "1", greeting))
+
+	assert.False(t, s.callsModel(1, "1", greeting))
+	assert.True(t, s.callsModel(1, "2", greeting), "the second user got the first user's answer")
 }
 
 func TestPromptCacheStoresOnlyWholeAnswers(t *testing.T) {
