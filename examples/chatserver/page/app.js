@@ -68,6 +68,7 @@ async function answerLastTurn() {
   setRunning(true);
   await running.run();
   running = null;
+  if (turn.omitted) show(); // Earlier questions can be omitted too.
   setRunning(false);
   checkBalance();
   if (turn.state !== "complete") checkStatus();

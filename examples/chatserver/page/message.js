@@ -14,12 +14,14 @@ export function newTurn(question, model) {
 // after each change to that turn.
 export class Message {
   #client;
+  #openTurns; // earlier turns whose questions are joined to this one
   #stopped = false;
   #attempts = 0;
   #note = "waiting for the lock or the model…"; // shown while the connection works
 
   constructor({ user, session, turns }, onChange) {
     this.turn = turns.at(-1);
+    this.#openTurns = turns.slice(turns.findLastIndex(hasAnswer) + 1, -1);
     this.onChange = onChange;
     this.request = { user, session, model: this.turn.model, messages: history(turns) };
     const path = `/v1/sessions/${encodeURIComponent(session || "default")}`;
@@ -32,6 +34,7 @@ export class Message {
     } catch (err) {
       const state = err.code === "network" ? "disconnected" : "failed";
       const omitted = !this.#stopped && !hasAnswer(this.turn) && mayRejectAgain(err);
+      if (omitted) this.#omitOpenTurns();
       this.#update({ state, omitted, note: this.#stopped ? "stopped" : explain(err) });
     }
   }
@@ -91,6 +94,11 @@ export class Message {
     } catch {
       this.#update({ note: "stopped in this tab; the server may still finish the answer" });
     }
+  }
+
+  // omitOpenTurns omits the other questions of a rejected message, because each of them can be the cause.
+  #omitOpenTurns() {
+    for (const turn of this.#openTurns) turn.omitted = true;
   }
 
   #update(change) {

@@ -37,10 +37,6 @@ func TestModelGetsFailedQuestionsUnlessItRejectedThem(t *testing.T) {
 	model := startProvider(t)
 	b := openPage(t, startPod(t, "-upstream", model.url))
 
-	b.say("Write a poem")
-	receive(t, model.calls).fail(http.StatusInternalServerError)
-	b.until(chatIsIdle)
-
 	b.say("rejected with a status")
 	receive(t, model.calls).fail(http.StatusBadRequest)
 	b.until(chatIsIdle)
@@ -49,9 +45,35 @@ func TestModelGetsFailedQuestionsUnlessItRejectedThem(t *testing.T) {
 	receive(t, model.calls).failInStream()
 	b.until(chatIsIdle)
 
+	b.say("Write a poem")
+	receive(t, model.calls).fail(http.StatusInternalServerError)
+	b.until(chatIsIdle)
+
 	b.say("try again")
 	assert.Equal(t, []string{"user: Write a poem\n\ntry again"}, receive(t, model.calls).prompt)
 	assert.Equal(t, []string{"rejected with a status", "rejected with an event"}, b.texts(".entry.omitted p"))
+}
+
+func TestUnansweredQuestionDoesNotBlockTheChat(t *testing.T) {
+	parallel(t)
+	model := startProvider(t)
+	b := openPage(t, startPod(t, "-upstream", model.url))
+	b.say("hello")
+	receive(t, model.calls).finish("Hi")
+	b.until(chatIsIdle)
+
+	b.say("a long paste")
+	receive(t, model.calls)
+	b.click("#stop")
+	b.untilAnswer("", "stopped")
+
+	b.say("never mind")
+	receive(t, model.calls).fail(http.StatusBadRequest)
+	b.until(chatIsIdle)
+	assert.Equal(t, []string{"a long paste", "never mind"}, b.texts(".entry.omitted p"))
+
+	b.say("Write a poem")
+	assert.Equal(t, []string{"user: hello", "assistant: Hi", "user: Write a poem"}, receive(t, model.calls).prompt)
 }
 
 func TestButtonsDoNotLoseTheFocus(t *testing.T) {
