@@ -259,7 +259,7 @@ func WithTimeout(d time.Duration) Option {
 	return base.Option(lockcore.CheckTimeout("redsynclock", d), func(c *config) { c.timeout = d })
 }
 
-// WithObserver sets the receiver of [lock.Lost], [lock.Degraded],
+// WithObserver sets the receiver of [lock.Lost], [lock.Expired], [lock.Degraded],
 // [lock.BackendFailed] and [lock.BackendRecovered]. It replaces the default,
 // lock.LogTo(nil).
 func WithObserver(o lock.Observer) Option {
