@@ -194,7 +194,9 @@ func TestChatRenamesTheLimitOnlyAfterARefusal(t *testing.T) {
 		parameter string
 	}{
 		{rateLimit, "max_tokens"},
+		{modelError{429, `{"error":{"message":"Rate limit reached. Lower max_tokens or max_completion_tokens."}}`}, "max_tokens"},
 		{oldLimit, "max_completion_tokens"},
+		{modelError{500, oldLimit.body}, "max_completion_tokens"},
 		{modelError{200, "data: " + oldLimit.body + "\n\n"}, "max_completion_tokens"},
 	} {
 		s, p := startChatPod(t, "OPENAI_MODEL=llama3.2", "OPENAI_INPUT_PRICE=0", "OPENAI_OUTPUT_PRICE=0")
