@@ -139,3 +139,30 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 		}
 	}
 }
+
+func TestJSONResponseThatIsClosedEarlyIsChargedItsUsage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		parts := []string{
+			`{"object":"chat.completion","choices":[{"message":{"content":"h`,
+			`i"},"finish_reason":"stop"}],`,
+			`"usage":{"prompt_tokens":4,"completion_tokens":5}}`,
+			"",
+		}
+		transport := quota.Transport(roundTripper(func(*http.Request) (*http.Response, error) {
+			header := http.Header{"Content-Type": {"application/json"}}
+			return &http.Response{StatusCode: http.StatusOK, Header: header, Body: &pacedBody{parts: parts, closed: make(chan struct{})}}, nil
+		}))
+		e := exchange{request: modelRequest("std", "")}
+
+		r := e.charge(t, func(_ http.ResponseWriter, r *http.Request) {
+			response, err := transport.RoundTrip(e.newRequest().WithContext(r.Context()))
+			require.NoError(t, err)
+			_, err = io.ReadFull(response.Body, make([]byte, len(parts[0])))
+			require.NoError(t, err)
+			require.NoError(t, response.Body.Close())
+		}, quota.WithTransport())
+		assert.Equal(t, 87, r.micros)
+		assert.False(t, r.estimated())
+		assert.Empty(t, r.problems)
+	})
+}

@@ -179,6 +179,19 @@ func TestRequestsThatNeedNoBudget(t *testing.T) {
 	})
 }
 
+func TestNestedModelMemberDoesNotChangeThePrice(t *testing.T) {
+	for _, request := range []string{
+		`{"metadata":{"model":"free"},"model":"std","messages":[]}`,
+		`{"model":"std","messages":[],"tools":[{"model":"dear"}]}`,
+	} {
+		e := exchange{request: request, response: hi + stop + used9 + done}
+
+		for way, r := range e.bothWays(t) {
+			assert.Equal(t, 87, r.micros, "%s, %s", request, way)
+		}
+	}
+}
+
 func TestFormNamesItsModel(t *testing.T) {
 	b := budgetFor(t, memlock.New(), threeScopes(plenty, plenty), listPrices)
 	s := serve(t, setup{budget: b, handler: func(w http.ResponseWriter, r *http.Request) {

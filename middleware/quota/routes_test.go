@@ -1,6 +1,7 @@
 package quota_test
 
 import (
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -51,6 +52,19 @@ func TestManagingOperationsAndBatchesIsFree(t *testing.T) {
 		e := exchange{path: path, request: "{}", contentType: "application/json", response: operation}
 		assert.Equal(t, receipt{problems: problems}, e.viaTransport(t), path)
 	}
+}
+
+func TestBatchOutsideAGuardPassesThroughTheTransport(t *testing.T) {
+	const request, batch = `{"input_file_id":"file-1"}`, `{"id":"batch-1"}`
+	p := newProvider(t, func(w http.ResponseWriter, r *http.Request) {
+		received, _ := io.ReadAll(r.Body)
+		assert.Equal(t, request, string(received))
+		sendsJSON(batch)(w, r)
+	})
+
+	response := p.call(t.Context(), request, path("/v1/batches"))
+	assert.NoError(t, response.Err)
+	assert.Equal(t, batch, response.Text)
 }
 
 func TestEmbeddingIsChargedNoOutput(t *testing.T) {
