@@ -13,11 +13,13 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/memlock"
@@ -149,6 +151,28 @@ func TestRequestsAreRejectedDuringAnOutage(t *testing.T) {
 	s.requireRuns(1)
 	proxy.BlackHole(false)
 	require.Eventually(t, func() bool { return s.get(key("k")).replayed() }, patience, 10*time.Millisecond)
+}
+
+func TestUnkeyedRequestRunsWhileOnlyTheRecordStoreIsDown(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		store, err := redislock.New(link.Client())
+		require.NoError(t, err)
+		defer store.Close()
+		recorder := replay.New(store, time.Minute, replay.WithUnkeyed(time.Minute))
+		var seen guardtest.Events
+		guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithReplay(recorder), middleware.WithObserver(seen.Observe))
+		client, _ := bubble.Serve(t, &http.Server{Handler: guard(counting())})
+		link.Silence()
+
+		unkeyed := sitetest.Post(client, "http://site.test/")
+		require.NoError(t, unkeyed.Err)
+		assert.Equal(t, "run 1 of ", unkeyed.Text)
+		assert.Equal(t, "replay/local_locks replay/store_unavailable", seen.Problems())
+
+		keyed := answer{sitetest.Post(client, "http://site.test/", key("k"))}
+		requireDenied(t, keyed, http.StatusServiceUnavailable, middleware.Unavailable, false)
+	})
 }
 
 func TestFallbackRunsRequestsWithoutRecordingThem(t *testing.T) {
