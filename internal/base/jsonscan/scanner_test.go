@@ -3,6 +3,7 @@ package jsonscan_test
 import (
 	"encoding/json"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
@@ -53,6 +54,26 @@ func TestTruncatedValuesAreReported(t *testing.T) {
 
 func TestDepthIsLimited(t *testing.T) {
 	require.ErrorIs(t, scan(strings.Repeat("[", jsonscan.MaxDepth+1), 100).err, jsonscan.ErrSyntax)
+}
+
+func TestScannerAgreesWithEncodingJSONOnDamagedDocuments(t *testing.T) {
+	const document = `{"a":[1,-2.5e3,{"b":null}],"Name" : "x\n\u00e9","c":{"d":[[],{}],"e":true}}`
+	random := rand.New(rand.NewPCG(1, 2))
+
+	for range 5000 {
+		input := damage(random, document)
+		tr := scan(input, 1+random.IntN(len(input)))
+		accepted := tr.err == nil && tr.documents == 1
+		require.Equal(t, json.Valid([]byte(input)), accepted, input)
+	}
+}
+
+// damage replaces up to two bytes of document with a random token, or deletes them.
+func damage(random *rand.Rand, document string) string {
+	tokens := []string{"", " ", "{", "}", "[", "]", ",", ":", `"`, `\`, `"k"`, `"k":0`, "0", "-", ".", "e", "null"}
+	start := random.IntN(len(document))
+	end := min(start+random.IntN(3), len(document))
+	return document[:start] + tokens[random.IntN(len(tokens))] + document[end:]
 }
 
 // The scanner accepts the same documents as encoding/json, however the input is split.
