@@ -83,6 +83,20 @@ func TestResumeRejectsAnotherCallerAndInvalidIDs(t *testing.T) {
 	})
 }
 
+func TestEventIDWithARunOfTheWrongLengthIsMalformed(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		p := setup{}.start(t)
+		handler, id := p.abandon()
+		handler.end()
+
+		for _, malformed := range []string{":1", id[1:], "A" + id} {
+			response := p.get(malformed)
+			assert.Equal(t, http.StatusBadRequest, response.status(), malformed)
+			assert.Contains(t, response.rest(), `"reason":"bad_event_id"`, malformed)
+		}
+	})
+}
+
 func TestIDSelectsAnEarlierRun(t *testing.T) {
 	eachStore(t, setup{}, func(t *testing.T, a, b *pod) {
 		older, id := a.abandon()
