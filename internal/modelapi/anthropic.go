@@ -137,6 +137,7 @@ func (e *anthropicEvent) collect(v value, h *hints) {
 	}
 }
 
+// readAnthropic reads a member of the usage object of Anthropic's API.
 func (u *usage) readAnthropic(name []byte, v value) {
 	switch string(name) {
 	case "input_tokens": // excludes cached tokens

@@ -53,7 +53,8 @@ type members struct {
 	typeText bool  // the member "type" is "text"
 }
 
-// measure must receive every value that the scanner reports.
+// measure returns a scanned value with the size of its content. It must receive every value that
+// the scanner reports.
 func (m *meter) measure(scanned *jsonscan.Value) value {
 	if missing := scanned.Depth + 1 - len(m.open); missing > 0 {
 		m.open = append(m.open, make([]members, max(missing, 8))...)

@@ -24,6 +24,8 @@ type envelope struct {
 	longest     int64 // bytes in the longest other string; only set while the API is unknown
 }
 
+// collect reads the members of an event that do not depend on one API, such as its type and its
+// error.
 func (e *envelope) collect(v value) {
 	switch string(v.Path) {
 	case "":

@@ -67,6 +67,7 @@ func compresses(encoding string) bool {
 	return encoding != "" && !strings.EqualFold(encoding, "identity") && !strings.EqualFold(encoding, "none")
 }
 
+// framingOf returns the framing that the last Content-Type in h declares.
 func framingOf(h http.Header) Framing {
 	var mediaType string
 	if values := headerValues(h, "Content-Type"); len(values) > 0 {

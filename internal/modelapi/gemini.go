@@ -24,7 +24,8 @@ func geminiError(f Failure) []byte {
 	return fmt.Appendf(nil, "%s\n\ndata: %[1]s\n\n", data)
 }
 
-// collectGemini accepts both spellings of each name, as the JSON mapping of protobuf does.
+// collectGemini reads the members of a request to Gemini. It accepts both spellings of each name,
+// as the JSON mapping of protobuf does.
 func (q *requestReader) collectGemini(v value) {
 	switch string(v.Path) {
 	case ".contents.#.parts", ".contents.parts":

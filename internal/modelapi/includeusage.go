@@ -63,6 +63,7 @@ type streamOptions struct {
 	hasMember bool   // the current stream_options has include_usage
 }
 
+// collect adds the edit that v needs, if any.
 func (o *streamOptions) collect(v value) {
 	const member = `"include_usage":true`
 	switch string(v.Path) {

@@ -58,6 +58,7 @@ func (b *jsonBody) Visit(v *jsonscan.Value) {
 	}
 }
 
+// end returns the Result after the last byte of the body.
 func (b *jsonBody) end() Result {
 	d := &b.decoder
 	err := b.scanner.End()

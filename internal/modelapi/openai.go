@@ -31,6 +31,7 @@ type chatRequest struct {
 	options      streamOptions
 }
 
+// collectChat reads the members of a request to Chat Completions, or to the older Completions API.
 func (q *requestReader) collectChat(v value) {
 	c := &q.chat
 	switch string(v.Path) {

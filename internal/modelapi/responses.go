@@ -28,6 +28,7 @@ func fetchesResponse(r *http.Request, id string) bool {
 	return id != "" && strings.Contains(r.URL.Path+"/", "/"+id+"/")
 }
 
+// collectResponses reads the members of a request to the Responses API.
 func (q *requestReader) collectResponses(v value) {
 	switch string(v.Path) {
 	case ".input":

@@ -59,7 +59,8 @@ func (t *tally) allNamed() []Share {
 	return all
 }
 
-// missing describes the latest response. final reports that the response has reached its end.
+// missing returns which counts the usage of the latest response lacks. final reports that the
+// response has reached its end.
 func (t *tally) missing(final bool) (m Missing) {
 	u := &t.usage
 	switch {

@@ -272,6 +272,8 @@ func (t *Tap) chooseReader() {
 	}
 }
 
+// read passes p to the reader of the body, if there is one. In the mode Identify, the Tap stops
+// reading when the format is final.
 func (t *Tap) read(p []byte) {
 	if t.reader == nil {
 		return

@@ -117,6 +117,8 @@ func codeInHeader(h http.Header) string {
 	return ""
 }
 
+// codeInBody returns the status code in the frame that ends a Connect or gRPC-Web body, or "" if it
+// finds none.
 func (r *Reader) codeInBody() string {
 	frame := r.end
 	if r.prefix[0]&compressed != 0 {

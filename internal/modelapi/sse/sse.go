@@ -96,6 +96,8 @@ func (p *Parser) InEvent() bool {
 	return p.inEvent || p.nameLen > 0
 }
 
+// readName consumes a field name, or the part of it that is in the input. If the name is too long
+// for a known field, the rest of the line is ignored.
 func (p *Parser) readName(in []byte) Token {
 	for i, c := range in {
 		switch {
@@ -139,6 +141,8 @@ func (p *Parser) endName(c byte, consumed int) Token {
 	return t
 }
 
+// readValue consumes the rest of a line, or the part of it that is in the input. The token has the
+// text only for a data field or an event name.
 func (p *Parser) readValue(in []byte) Token {
 	value, _, _ := bytes.Cut(in, newline)
 	if i := bytes.IndexByte(value, '\r'); i >= 0 {
