@@ -172,6 +172,8 @@ func checkHooks(env *node.Env, client redis.UniversalClient) {
 	}
 }
 
+// quorumMasters checks that clients are three or more plain clients of different servers, and
+// returns them with their concrete type.
 func quorumMasters(clients []redis.UniversalClient) (masters []*redis.Client, _ error) {
 	var errs []error
 	if len(clients) < 3 {

@@ -151,8 +151,8 @@ func (b *backend) Extend(ctx context.Context, c lockcore.Claim) error {
 	return lock.ErrExpired
 }
 
-// renew returns as soon as a majority has replied. The commands to the other servers continue
-// although the caller cancels ctx, so that those servers keep the key too.
+// renew extends the mutex, and returns as soon as a majority has replied. The commands to the other
+// servers continue although the caller cancels ctx, so that those servers keep the key too.
 func (b *backend) renew(ctx context.Context, c lockcore.Claim) error {
 	if lockcore.IsPatient(ctx) {
 		ctx = withPatience(ctx)

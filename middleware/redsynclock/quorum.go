@@ -85,7 +85,8 @@ func callAll[T any](q quorum, command func(*server) (T, error)) ([]T, error) {
 // votes counts the servers on which a redsync operation did not succeed.
 type votes struct{ taken, expired, failed int }
 
-// countVotes walks the error tree itself, because errors.As finds only the first match.
+// countVotes counts the servers that an error of redsync reports as taken, expired or failed. It
+// walks the error tree itself, because errors.As finds only the first match.
 func countVotes(err error) (v votes) {
 	switch err := err.(type) {
 	case interface{ Unwrap() []error }:

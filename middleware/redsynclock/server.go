@@ -61,8 +61,8 @@ func address(client redis.UniversalClient) string {
 	return ""
 }
 
-// probe opens the circuit breaker only if no command can succeed. A full server
-// still renews and releases locks, and a Cluster has other shards.
+// probe tests the server for its health check. It opens the circuit breaker only if no command can
+// succeed. A full server still renews and releases locks, and a Cluster has other shards.
 func (srv *server) probe(ctx context.Context) error {
 	c, isCluster := srv.transport.(*cluster)
 	hasOtherShards := isCluster && c.hasSlotMap.Load()

@@ -43,6 +43,8 @@ type transport interface {
 	close()
 }
 
+// newTransport chooses the transport for client. A plain or Cluster client gets batchers if its
+// hooks can be read, and any other client is used directly.
 func newTransport(client redis.UniversalClient, timeout time.Duration, endpoints *redisconn.Group, w *warnings) transport {
 	open := func(app *redis.Client) *batcher {
 		b := newBatcher(app, timeout, w)
@@ -263,6 +265,8 @@ func (c *cluster) master(ctx context.Context, name string) (*redis.Client, error
 	return master, err
 }
 
+// shardOf returns the shard of master. On first use, it creates that shard and closes the idle
+// ones.
 func (c *cluster) shardOf(master *redis.Client) (*shard, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -92,7 +92,8 @@ type sharded interface {
 	ForEachShard(context.Context, func(context.Context, *redis.Client) error) error
 }
 
-// watchShards also subscribes to replicas, which are silent until they become masters.
+// watchShards starts a watch on each server of client, and looks for new servers until ctx is done.
+// It also subscribes to replicas, which are silent until they become masters.
 func (w *Watcher) watchShards(ctx context.Context, client sharded) {
 	for {
 		// The Locker reports outages, so the error needs only another attempt.

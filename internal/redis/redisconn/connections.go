@@ -59,6 +59,8 @@ func (cs *Connections) dropExcept(keep net.Addr) {
 	}
 }
 
+// add starts to track conn, and returns the wrapper to use instead of conn. If that wrapper becomes
+// unreachable, the connection is aborted.
 func (cs *Connections) add(conn net.Conn, p *pool) net.Conn {
 	cs.followMaster(conn)
 
@@ -211,8 +213,9 @@ func (c *trackedConn) SetReadDeadline(t time.Time) error {
 	return c.Conn.SetReadDeadline(t)
 }
 
-// checkSilence ignores errors that say nothing about other connections: those of a
-// new connection, of an idle subscription, and of a deadline that is too short for the link.
+// checkSilence records when the server fell silent, if err suggests that other connections are
+// broken too. It ignores errors that say nothing about other connections: those of a new
+// connection, of an idle subscription, and of a deadline that is too short for the link.
 func (c *trackedConn) checkSilence(err error) {
 	if err == nil {
 		return

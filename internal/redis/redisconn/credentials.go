@@ -58,6 +58,8 @@ func (c *credentials) bound(o *redis.Options) {
 	}
 }
 
+// get calls provider and waits for a limited time. If that wait ends and the previous call
+// succeeded slowly, get returns the result of that call.
 func (c *credentials) get(ctx context.Context, provider func(context.Context) login) login {
 	wait := c.timeout
 	previous := c.slow.Load()

@@ -64,6 +64,8 @@ func Read(ctx context.Context, client redis.Cmdable, names []string, keys func(n
 	return holders, nil
 }
 
+// parseHolder decodes the reply for one lock: its token, fence counter, the server's time, TTL and
+// number of waiters.
 func parseHolder(fields []any) listing.Holder {
 	number := func(i int) int64 {
 		n, _ := fields[i].(int64)

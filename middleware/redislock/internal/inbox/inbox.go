@@ -176,6 +176,8 @@ func (in *Inbox) setStatus(status Status) {
 	}
 }
 
+// deliver passes a message of the lock protocol to its recipient, and any other message to the
+// hub's OnMessage.
 func (in *Inbox) deliver(message string) {
 	token, text, _ := strings.Cut(message, " ")
 	fence, err := strconv.ParseUint(text, 10, 64)

@@ -347,6 +347,8 @@ func hasIntent(o lock.Options) bool { return o.Work != "" || o.Interrupt }
 func (ls *lease) isDirect() bool   { return ls.intent != nil && !ls.locker.isQuorum }
 func (ls *lease) interrupts() bool { return ls.intent != nil && ls.intent.interrupts }
 
+// setIntent prepares the lease for a call with Work or Interrupt: it sets the intent, makes the
+// token addressable, and chooses the local queue.
 func (ls *lease) setIntent(ctx context.Context, o lock.Options) {
 	it := &intent{
 		work:       encodeWork(o.Work),

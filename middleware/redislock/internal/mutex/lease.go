@@ -70,6 +70,7 @@ type tokenState struct {
 	handoffs  int          // number of local hand-offs so far
 }
 
+// newLease returns the state of one call to Acquire. The lease does not hold the lock yet.
 func (l *Locker) newLease(key string, o lock.Options) *lease {
 	l.env.RecordTTL(o.TTL)
 
@@ -148,6 +149,7 @@ func (ls *lease) Release(ctx context.Context) error {
 	return ls.releaseErr
 }
 
+// release ends the lease, and then hands the lock to the next local call or frees it in Redis.
 func (ls *lease) release(ctx context.Context) error {
 	l := ls.locker
 	// Renewal ends first. A renewal after the release would be harmless, but confusing in a trace.

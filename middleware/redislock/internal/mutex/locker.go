@@ -301,6 +301,8 @@ func (l *Locker) sendForLease(ctx context.Context, id string, op node.Op, comman
 	return held.Load(), nil
 }
 
+// scanTags calls found for each lock whose hash tag starts with tagPrefix, on all masters. It can
+// report a tag more than once.
 func (l *Locker) scanTags(ctx context.Context, tagPrefix string, found func(tag string)) error {
 	before, after := l.env.Prefix+"{", "}:lock"
 	foundName := func(name string) { found(strings.TrimSuffix(strings.TrimPrefix(name, before), after)) }
@@ -318,6 +320,8 @@ func (l *Locker) scanTags(ctx context.Context, tagPrefix string, found func(tag 
 	})
 }
 
+// readHolders returns the holders of the locks with these hash tags. It reads one batch from each
+// server.
 func (l *Locker) readHolders(ctx context.Context, tags []string) (map[string]listing.Holder, error) {
 	redisKeys := func(tag string) []string {
 		k := keyNamesForTag(l.env.Prefix, tag)

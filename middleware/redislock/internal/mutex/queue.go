@@ -73,6 +73,8 @@ func (ls *lease) grantExpired(c *node.Call) bool {
 	return !time.Now().Before(lockcore.ValidUntil(c.Sent, ls.TTL)) && parseAcquire(c.Reply, c.Sent).code == granted
 }
 
+// acquireCommand builds the acquire command of ls for srv. For a call that can wait, it also
+// chooses how the call waits.
 func (b *queueBackend) acquireCommand(ls *lease, srv *node.Server) wire.Command {
 	if ls.isTry {
 		ls.locker.tries.Forget(ls.Key()) // see sharedTry
@@ -120,8 +122,8 @@ func (ls *lease) listenOn(in *inbox.Inbox) {
 	}
 }
 
-// release also puts the next local call into Redis's queue, so that the lock goes to
-// the oldest waiter of all processes.
+// release frees the lock. It also puts the next local call into Redis's queue, so that the lock
+// goes to the oldest waiter of all processes.
 func (b *queueBackend) release(ctx context.Context, ls *lease, maxWait time.Duration) error {
 	// A released lease must not keep the chain of its successors in memory.
 	defer func() {
@@ -347,8 +349,9 @@ func (ls *lease) publishFirstResult(err error) {
 
 func (ls *lease) hasFirstResult() bool { return base.IsClosed(ls.firstResult) }
 
-// awaitFirstResult is called by the calls behind ls. It returns nil if ls holds the
-// lock or waits for it, which includes waiting for a connection to a busy server.
+// awaitFirstResult lets a call behind ls wait for the result of the first attempt of ls. It returns
+// nil if ls holds the lock or waits for it, which includes waiting for a connection to a busy
+// server.
 func (ls *lease) awaitFirstResult(ctx context.Context) error {
 	outage := ls.outageBehind()
 	if base.IsClosed(outage) {

@@ -264,8 +264,9 @@ func (q *quorumBackend) extend(_ *node.Server, batch []*lease, timeout time.Dura
 	return statuses
 }
 
-// extendMember sends exactly one value on results. It skips a slow member whose renewal
-// connections are all in use, because releases need the rest of that pool.
+// extendMember renews batch on one member in the background, and sends exactly one value on
+// results. It skips a slow member whose renewal connections are all in use, because releases need
+// the rest of that pool.
 func (q *quorumBackend) extendMember(member int, batch []*lease, timeout time.Duration, until time.Time, results chan<- []*node.Call) {
 	roundTrips := q.extending[member].Add(1)
 	if roundTrips > node.PatientConns+node.RenewalConns || !q.Running.Enter() {

@@ -65,6 +65,8 @@ func (q *quorumBackend) checkBreakers() error {
 	return q.tooFewReplies(len(q.Members)-len(reasons), reasons)
 }
 
+// run asks all members for the lock. Unless a majority grants the lock and agrees on a fence, run
+// rolls the attempt back.
 func (a *attempt) run(ctx context.Context, maxWait time.Duration) (r acquireResult, err error) {
 	q := a.quorum
 	ls := a.lease
@@ -106,6 +108,8 @@ func (a *attempt) run(ctx context.Context, maxWait time.Duration) (r acquireResu
 	}
 }
 
+// newAttempt prepares an attempt with a new token. For a call that can wait, it also registers the
+// lease with the members' inboxes.
 func (q *quorumBackend) newAttempt(ls *lease) *attempt {
 	n := len(q.Members)
 	a := &attempt{quorum: q, lease: ls, token: cryptorand.Text(), waiterToken: ls.token, start: time.Now(), channels: make([]string, n)}

@@ -247,6 +247,8 @@ func (p *prober) probe() error {
 	}
 }
 
+// send runs the probe script, and reports the result to the server's Health and, after a reply, to
+// its Breaker.
 func (p *prober) send() error {
 	p.connected.Store(false)
 	c := &Call{Build: func(*Call) wire.Command { return probeScript.Command() }}

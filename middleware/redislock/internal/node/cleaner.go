@@ -84,6 +84,8 @@ func (cl *cleaner) finish(task cleanup) {
 	}
 }
 
+// run sends batches until no task is left or the Locker is closed. It pauses only after a batch in
+// which every task has failed.
 func (cl *cleaner) run() {
 	backoff := firstCleanupBackoff
 	var failed []cleanup

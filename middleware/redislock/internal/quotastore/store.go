@@ -121,6 +121,8 @@ func (s store) Renew(ctx context.Context, subject, id string, ttl time.Duration)
 	return err
 }
 
+// reserve runs reserve.lua in the given mode. After an error or a denial, it cancels in the
+// background a reservation that an attempt without a reply may still make.
 func (s store) reserve(ctx context.Context, op node.Op, subject string, r reservations.Reservation, mode string) (reply reservations.Reply, err error) {
 	args := append(make([]any, 0, 4+4*len(r.Limits)), r.ID, r.Tokens, wire.Millis(r.TTL), mode)
 	for _, limit := range r.Limits {

@@ -233,7 +233,8 @@ func (s *Scheduler[L]) send(srv *node.Server) {
 	}
 }
 
-// renew returns after the reply or the timeout.
+// renew sends one batch of renewals and applies the results. It returns after the reply or the
+// timeout.
 func (s *Scheduler[L]) renew(srv *node.Server, r renewal[L]) {
 	timeout := min(s.config.Timeout, r.maxWait)
 	limit, stop := context.WithTimeout(context.Background(), r.maxWait)

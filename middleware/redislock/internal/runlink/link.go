@@ -77,6 +77,8 @@ func (l *link) Send(ctx context.Context, m runs.Message) error {
 	return err
 }
 
+// deliver offers a message to the receivers until one accepts it. If none does, the first receiver
+// refuses the message.
 func (l *link) deliver(run, text string) {
 	l.mu.Lock()
 	receivers := l.receivers

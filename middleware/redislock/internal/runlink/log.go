@@ -119,6 +119,7 @@ func (s logStore) ReadArchive(ctx context.Context, id runs.LogID, after runs.Mar
 // segmentID returns a stream ID. Redis orders these IDs like [runs.Mark.After].
 func segmentID(m runs.Mark) string { return fmt.Sprintf("%d-%d", m.Position, m.Offset) }
 
+// read returns one page of the entries in stream whose IDs are greater than after.
 func (s logStore) read(ctx context.Context, stream, marker, after string) (runs.Page, error) {
 	c, err := s.do(ctx, node.OpReadLog, stream, func(*node.Call) wire.Command {
 		return readScript.Command(stream, marker, after, runs.PageSize)
