@@ -69,7 +69,8 @@ func (l *Locker) acquire(ctx context.Context, c *caller) (*lease, error) {
 	return ls, nil
 }
 
-// waitInQueue returns nil when c has become the contender.
+// waitInQueue waits behind the earlier callers of this process. It returns nil when c has become
+// the contender.
 func (l *Locker) waitInQueue(ctx context.Context, c *caller) error {
 	err := l.join(c)
 	if err == nil {

@@ -46,6 +46,7 @@ func (l *Locker) releaseInBackground(c Claim) {
 	})
 }
 
+// cleanUp releases c, and tries again after LateAcquire if the first release has freed nothing.
 func (l *Locker) cleanUp(c Claim) {
 	// A stalled server starts the TTL only when it resumes, so the clean-up
 	// must be able to outlast the TTL.
@@ -73,7 +74,8 @@ func (l *Locker) forgetAbandoned(c Claim) {
 	}
 }
 
-// releaseUntilAnswered reports whether it found and freed the claim.
+// releaseUntilAnswered repeats the release of c until the back end replies or ctx is done. It
+// reports whether it found and freed the claim.
 func (l *Locker) releaseUntilAnswered(ctx context.Context, c Claim) (freed bool) {
 	backoff := Backoff{Min: 50 * time.Millisecond, Max: time.Second}
 	for attempts := 1; ; attempts++ {

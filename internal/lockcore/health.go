@@ -71,7 +71,8 @@ func (h *Health) Failed(ctx context.Context, err error) {
 	}
 }
 
-// recordFailure also starts the probe.
+// recordFailure records a failed call, and reports whether that call begins an outage. It also
+// starts the probe.
 func (h *Health) recordFailure() (outageBegins bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -110,6 +111,8 @@ func (h *Health) Succeeded(ctx context.Context) {
 	}
 }
 
+// probeUntilReachable probes the server until the outage or the lifetime ends. If a probe has
+// failed, it then reports the recovery.
 func (h *Health) probeUntilReachable() {
 	start := time.Now()
 	probeHasFailed := false
@@ -147,7 +150,8 @@ func (h *Health) runProbe() error {
 	return h.probe(ctx)
 }
 
-// recordProbe reports whether the outage continues.
+// recordProbe updates the breaker with the result of a probe, and reports whether the outage
+// continues.
 func (h *Health) recordProbe(err error) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -90,6 +90,8 @@ func (ls *lease) Release(ctx context.Context) error {
 	return ls.releaseErr
 }
 
+// release ends the lease, frees its key and admits the next caller of this process. If the call to
+// the back end fails, the release continues in the background.
 func (ls *lease) release(ctx context.Context) error {
 	if lost := ls.end(lock.ErrReleased); lost != nil {
 		ls.caller.turn.Pass() // lose may still be on its way to this step

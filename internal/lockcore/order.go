@@ -175,8 +175,9 @@ func (l *Locker) wakeWhenOverdue(c *caller, wake func()) (stop func() bool) {
 	return time.AfterFunc(time.Until(overdue), wake).Stop
 }
 
-// reserveForNext runs before a holder releases its key. The caller behind the holder has made no
-// attempt yet, so a later caller in another process can have the reservation.
+// reserveForNext reserves key for the caller behind the holder, before the holder releases the key.
+// That caller has made no attempt yet, so a later caller in another process can have the
+// reservation.
 //
 // reserveForNext returns nil if there is nothing to reserve. Otherwise it waits for at most
 // headStart, and returns a channel that is closed when the call to the store has ended.

@@ -130,7 +130,8 @@ func (ls *lease) extend(ctx context.Context) {
 	}
 }
 
-// applyRenewal reports whether err has ended the lease.
+// applyRenewal moves the lease's expiry after a successful renewal, and reports whether err has
+// ended the lease.
 func (ls *lease) applyRenewal(sent time.Time, err error) (lost bool) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()

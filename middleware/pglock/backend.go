@@ -33,6 +33,7 @@ type backend struct {
 	reserves, unreserves                    *batcher[lockcore.Claim, [][]byte]
 }
 
+// startBackend returns a backend whose batchers, listener and sweeps run on w.
 func startBackend(w *workers, db *database, c config) (*backend, error) {
 	table := lockTable{db: db, name: c.table("reqlock_locks")}
 	renewer, err := newRenewer(table)
@@ -230,6 +231,8 @@ func (l *listener) unsubscribe(key string) {
 	delete(l.waiters, payload)
 }
 
+// run waits until notifications are needed, and then listens and reconnects until ctx is done. It
+// gives up behind a connection pooler.
 func (l *listener) run(ctx context.Context) {
 	select {
 	case <-l.needed:

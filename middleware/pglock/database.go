@@ -207,8 +207,9 @@ func (db *database) describe(err error) error {
 	return nil
 }
 
-// try gives f the whole timeout, even after a wait for a connection. A timeout closes the
-// connection, so a slow login would otherwise be repeated forever.
+// try calls f once with a connection from the pool. It gives f the whole timeout, even after a wait
+// for a connection. A timeout closes the connection, so a slow login would otherwise be repeated
+// forever.
 func (db *database) try(ctx context.Context, timeout time.Duration, f func(context.Context, *pgx.Conn) error) (retry bool, err error) {
 	start := time.Now()
 	connecting, cancel := lag.WithTimeout(ctx, timeout)

@@ -102,6 +102,8 @@ func createIfMissing(ctx context.Context, tx pgx.Tx, create, query, name string)
 	return err
 }
 
+// applyMigrations applies the migrations that the table reqlock_migrations does not list yet, in
+// the order of their names.
 func applyMigrations(ctx context.Context, tx pgx.Tx) error {
 	err := createIfMissing(ctx, tx,
 		"CREATE TABLE reqlock_migrations (name text PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now())",

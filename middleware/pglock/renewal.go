@@ -65,7 +65,8 @@ func (r *renewer) connectEarly(ctx context.Context) {
 	}
 }
 
-// extend returns the tokens of the claims that held their keys.
+// extend renews a batch in one statement, and returns the tokens of the claims that held their
+// keys.
 func (r *renewer) extend(ctx context.Context, batch []renewal) (tokens []string, err error) {
 	claims := make([]lockcore.Claim, len(batch))
 	for i, call := range batch {

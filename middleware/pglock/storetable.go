@@ -124,6 +124,8 @@ const (
 	changeDeferred // an earlier change of the batch has the same row
 )
 
+// put sends the changes in one statement, and returns their results. A refused change has no entry
+// in the map, because changeRefused is the zero value.
 func (t recordTable) put(ctx context.Context, changes []*change) (map[*change]changeResult, error) {
 	// A claim precedes the handler's transaction, which can then hold the only connection.
 	if err := t.schema.lookUp(ctx); err != nil {

@@ -146,7 +146,8 @@ func (t lockTable) acquire(ctx context.Context, claims []lockcore.Claim) (grants
 	return grants, err
 }
 
-// acquireStatement selects the simpler statement if no claim can have a reservation.
+// acquireStatement returns the statement that acquires the claims, and its arguments. It selects
+// the simpler statement if no claim can have a reservation.
 func (t lockTable) acquireStatement(claims []lockcore.Claim) (_ statement, args []any) {
 	ids, tokens, ttls := claimArrays(claims)
 	keys := make([][]byte, len(claims))

@@ -107,8 +107,9 @@ func (tx transaction) pinLease(ctx context.Context, schema string, w records.TxW
 // grantedBy is the context key under which a lease's context has the *backend that granted it.
 type grantedBy struct{ key string }
 
-// checkLockElsewhere is called if the transaction finds no row for the key. That is normal for
-// another kind of Locker, and for a Locker in another database. Otherwise the row was deleted.
+// checkLockElsewhere checks the lease in the Locker's own database. It is called if the transaction
+// finds no row for the key. That is normal for another kind of Locker, and for a Locker in another
+// database. Otherwise the row was deleted.
 func checkLockElsewhere(ctx context.Context, w records.TxWrite) error {
 	b, ok := ginctx.Value(ctx, grantedBy{w.ID.Key}).(*backend)
 	if !ok {

@@ -237,6 +237,8 @@ func (b *backend) Holders(ctx context.Context, keys []string) (map[string]listin
 	return holders, err
 }
 
+// readHolder returns the first entry in the queue of key as a Holder, or the zero Holder if the
+// queue is empty.
 func (b *backend) readHolder(cl *client, key string) (listing.Holder, error) {
 	queue := b.tree.queuePath(key)
 	entries, err := readQueue(cl, queue)

@@ -178,6 +178,8 @@ func (d *dialer) Next() (server string, retryStart bool) {
 	return d.servers[d.next], d.lifetime.Err() != nil
 }
 
+// connect dials a server for the driver, and closes the previous connection first. It pauses after
+// each pass through the list of servers.
 func (d *dialer) connect(network, addr string, _ time.Duration) (net.Conn, error) {
 	d.hangUp() // the driver leaks the connection of an expired session
 	if d.attempts > 0 && d.attempts%len(d.servers) == 0 {
@@ -320,6 +322,8 @@ func (s *socket) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// peekHandshake reads the session timeout from the server's first reply, and keeps those bytes for
+// the driver.
 func (s *socket) peekHandshake() error {
 	var head [12]byte // length, protocol version, timeout in milliseconds
 	if _, err := io.ReadFull(s.Conn, head[:]); err != nil {
@@ -345,7 +349,8 @@ func (s *socket) awaitWatches() {
 	base.SleepOrWake(context.Background(), s.client.maxSilence()/2, s.watchesSent)
 }
 
-// Write receives one whole packet: length, request ID, operation and arguments.
+// Write sends p, and records which operations the driver has sent. It receives one whole packet:
+// length, request ID, operation and arguments.
 func (s *socket) Write(p []byte) (int, error) {
 	if s.client.stopped.Load() {
 		return 0, net.ErrClosed
