@@ -64,6 +64,8 @@ func (s *Server) Clone() (*Server, error) {
 	})
 }
 
+// create returns a stopped server with its own port and directory, and calls fill to create its
+// data.
 func create(password string, fill func(*Server) error) (_ *Server, err error) {
 	s := &Server{password: password}
 	if s.bin, err = findPrograms(); err != nil {

@@ -205,6 +205,7 @@ type holdSet struct {
 	latest       int64            // upper bound of all lapse times
 }
 
+// add inserts h as a live or a lapsed hold. Only a live hold adds to the reserved tokens.
 func (s *holdSet) add(h *hold) {
 	if s.byID == nil {
 		s.byID = make(map[string]*hold)

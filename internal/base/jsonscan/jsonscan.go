@@ -192,6 +192,7 @@ func (s *Scanner) readStructure(c byte) {
 	}
 }
 
+// beginValue starts the object, array, literal or number whose first byte is c.
 func (s *Scanner) beginValue(c byte) {
 	s.scalar = scalar{start: s.offset}
 	switch c {
@@ -263,6 +264,7 @@ func (s *Scanner) endName() {
 	s.state = wantColon
 }
 
+// emit passes a complete value to the visitor, and sets the state for the input that follows.
 func (s *Scanner) emit(kind Kind, text []byte, length, start, end int64) {
 	v := &s.value
 	v.Kind = kind

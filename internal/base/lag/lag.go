@@ -151,6 +151,7 @@ func (t *Timer) measure(lastReply time.Time) Wait {
 	return b.measure(lastReply)
 }
 
+// endStep starts the next step of the wait, or calls t.expired if no time is left.
 func (t *Timer) endStep() {
 	// The scheduler prefers the goroutine of a timer. A goroutine whose reply has arrived waits
 	// behind all others, so the measurement must wait there too.

@@ -105,6 +105,8 @@ func Process() int64 { return min(debug.SetMemoryLimit(-1), system()) }
 
 var system = sync.OnceValue(func() int64 { return systemLimit(os.DirFS("/")) })
 
+// systemLimit returns the lowest of the machine's memory and the cgroup limits, in bytes, or
+// math.MaxInt64 if it finds none of them.
 func systemLimit(root fs.FS) int64 {
 	limit := int64(math.MaxInt64)
 	if kiB, ok := scanFile(root, "proc/meminfo", "MemTotal: %d kB"); ok {

@@ -86,7 +86,8 @@ func (t *Tracker) NewWait() *Wait {
 	return &Wait{tracker: t}
 }
 
-// recordFailure returns the time for which stage has been failing.
+// recordFailure starts or extends the outage of stage, and returns the time for which stage has
+// been failing.
 func (t *Tracker) recordFailure(stage Stage) time.Duration {
 	now := time.Now()
 	t.failed.Store(&now)
@@ -116,8 +117,8 @@ type Wait struct {
 	resumed  time.Time // the end of the latest pause
 }
 
-// Again takes the result of each call in a stage, including nil. If the call should be repeated,
-// Again pauses and returns true.
+// Again reports whether a call should be repeated, and pauses before it returns true. It must get
+// the result of each call in a stage, including nil.
 func (w *Wait) Again(ctx context.Context, stage Stage, err error) bool {
 	if w == nil || ctx.Err() != nil {
 		return false

@@ -74,6 +74,8 @@ func (b *Buffer) Read(p []byte) (int, error) {
 	return b.body.Read(p)
 }
 
+// readBuffered reads from the buffered data. It returns 0 and nil if the caller must continue with
+// the original body.
 func (b *Buffer) readBuffered(p []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -87,6 +87,7 @@ func Decompress(r *http.Request, raw []byte) (content []byte, err error) {
 	return b.decompressed, err
 }
 
+// gunzip decompresses raw to at most limit bytes, and counts the memory of the result.
 func (b *Buffer) gunzip(raw []byte, limit int64) (content []byte, err error) {
 	zr, err := gzip.NewReader(bytes.NewReader(raw))
 	for err == nil {

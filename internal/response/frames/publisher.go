@@ -101,7 +101,8 @@ func (p Publisher) sendBody(ctx context.Context) error {
 	return readErr
 }
 
-// readBatch waits only for the first part of a batch. It can add to body and return an error.
+// readBatch reads the next batch of the response into body. It waits only for the first part. It
+// can add to body and return an error.
 func (p Publisher) readBatch(ctx context.Context, body *blocks.Buffer) error {
 	for {
 		part, flush, err := p.Reader.Next(ctx)

@@ -23,6 +23,8 @@ func FailWrites(w http.ResponseWriter) bool { return expire(w, writeDeadliner.Se
 // FailReads is like [FailWrites] for reads of the request body.
 func FailReads(w http.ResponseWriter) bool { return expire(w, readDeadliner.SetReadDeadline) }
 
+// expire sets a deadline in the past on the first writer in the chain of w that supports the
+// deadline, and reports whether there is such a writer.
 func expire[T any](w http.ResponseWriter, setDeadline func(T, time.Time) error) (reached bool) {
 	// The HTTP/2 writer panics after its request has ended. Timeout middleware can end a
 	// request while the handler still runs.
@@ -152,8 +154,9 @@ func unwrap(w http.ResponseWriter) http.ResponseWriter {
 	return nil
 }
 
-// unwrapOrField also looks into a wrapper without an Unwrap method. Most gin middleware has
-// such a wrapper, because the interface gin.ResponseWriter does not include Unwrap.
+// unwrapOrField returns the writer inside w, or nil. It also looks into a wrapper without an Unwrap
+// method. Most gin middleware has such a wrapper, because the interface gin.ResponseWriter does not
+// include Unwrap.
 func unwrapOrField(w http.ResponseWriter) http.ResponseWriter {
 	if inner := unwrap(w); inner != nil {
 		return inner

@@ -93,6 +93,8 @@ func (t *Transcript) Write(p []byte) (int, error) { return appendTo(t, p) }
 // WriteString is like Write.
 func (t *Transcript) WriteString(s string) (int, error) { return appendTo(t, s) }
 
+// appendTo adds p to the body and wakes the readers. It then compresses and discards old blocks,
+// and waits if the writer is too far ahead.
 func appendTo[T []byte | string](t *Transcript, p T) (int, error) {
 	if len(p) == 0 {
 		return 0, nil

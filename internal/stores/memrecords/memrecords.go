@@ -93,7 +93,8 @@ func (s *Store) Write(ctx context.Context, id records.ID, fence uint64, data str
 	return written, nil
 }
 
-// write also returns the number of records that it has removed before their expiry.
+// write implements Write, and removes the oldest records if the Store is full. It also returns the
+// number of records that it has removed before their expiry.
 func (s *Store) write(id records.ID, fence uint64, data string, keep time.Duration) (written bool, evicted int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

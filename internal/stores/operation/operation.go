@@ -84,6 +84,7 @@ func (c *Claim) Take(ctx context.Context, data string) (*records.Record, error) 
 	return found, err
 }
 
+// take makes one attempt at Take. It replaces an abandoned claim if the operation is repeatable.
 func (c *Claim) take(ctx context.Context, wanted records.Claim) (*records.Record, error) {
 	found, err := c.Ledger.Store.Claim(ctx, c.ID, wanted)
 	if err != nil || found == nil {
@@ -249,6 +250,8 @@ type largeWrite struct {
 	firstRefusal time.Time
 }
 
+// try makes one attempt at the large write, after a small write has shown that the store works.
+// When w has given up, try calls w.instead.
 func (w *largeWrite) try(ctx context.Context) error {
 	if w.write == nil {
 		return w.instead(ctx)

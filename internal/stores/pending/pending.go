@@ -68,6 +68,8 @@ func (q *Queue) Add(w Write) {
 	}
 }
 
+// push adds w to the Queue and starts the worker if necessary. It fails if the Queue is closed or
+// has no room for w.
 func (q *Queue) push(w *Write) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -158,7 +160,8 @@ func (q *Queue) CloseError() error {
 	return errShutdown
 }
 
-// run pauses only after a batch without any success, so a backlog drains at full speed.
+// run attempts the writes in batches until the Queue is empty. It pauses only after a batch without
+// any success, so a backlog drains at full speed.
 func (q *Queue) run() {
 	for {
 		batch, stopped := q.nextBatch()

@@ -122,6 +122,7 @@ func (p *Pool) checkSize(ctx context.Context) {
 	}
 }
 
+// enter creates the ticket for r and adds it to the queue, or rejects it if too many requests wait.
 func (p *Pool) enter(r Request) *Ticket {
 	digest := sha256.Sum256([]byte(r.Tenant))
 	t := &Ticket{

@@ -143,6 +143,8 @@ func (s *session) sleep(d time.Duration) {
 	base.SleepOrWake(context.Background(), d, s.wake)
 }
 
+// nextUpdate returns the next batch of changes for the Store. If the Store can be out of sync, the
+// Update is a reset, and all tickets are sent again.
 func (s *session) nextUpdate() Update {
 	select {
 	case <-s.wake: // this Update includes the change
