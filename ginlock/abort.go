@@ -71,9 +71,10 @@ func endAbort(c *gin.Context, w gin.ResponseWriter) {
 	c.Abort()
 }
 
-// hideHeadersOnAbort must be deferred. During a panic with [http.ErrAbortHandler], it replaces
-// c.Request with a copy that has no headers, because gin.Recovery logs the headers of an
-// aborted request, including cookies and API keys.
+// hideHeadersOnAbort keeps the headers of an aborted request out of the log, and must be deferred.
+// During a panic with [http.ErrAbortHandler], it replaces c.Request with a copy that has no
+// headers, because gin.Recovery logs the headers of an aborted request, including cookies and API
+// keys.
 //
 // The panic continues. Otherwise outer middleware could cache the partial response or commit
 // its transaction.

@@ -30,6 +30,8 @@ func init() { ginctx.RequestKey = gin.ContextRequestKey }
 // after gin has reused c.
 func Request(c *gin.Context) *http.Request { return newRequest(c.Request.Context(), c) }
 
+// newRequest returns a copy of c.Request that has ctx, and gin's values, route, path parameters and
+// cached body.
 func newRequest(ctx context.Context, c *gin.Context) *http.Request {
 	// The context gets a whole copy of c, because the type of c.Keys depends on gin's version.
 	ctx = context.WithValue(ctx, ginctx.ValuesKey{}, c.Copy())

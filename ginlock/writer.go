@@ -167,9 +167,9 @@ func (w *writer) CloseNotify() <-chan bool {
 	return gone
 }
 
-// end is called after the handlers have returned, and reports whether they produced a
-// response. If they wrote nothing, or failed without a body, end leaves the response to
-// outer middleware.
+// end passes on the status of a response that has not begun, after the handlers have returned. It
+// reports whether they produced a response. If they wrote nothing, or failed without a body, end
+// leaves the response to outer middleware.
 func (w *writer) end(failed bool) (answered bool) {
 	w.client.endForwardPause()
 	if w.begun {

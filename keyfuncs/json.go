@@ -77,6 +77,8 @@ func child(value gjson.Result, segment string) (found gjson.Result, problem stri
 	return gjson.Result{}, "a plain value is where an object should be"
 }
 
+// arrayElement returns the element at the index in segment, or the zero Result if the array is too
+// short.
 func arrayElement(array gjson.Result, segment string) (found gjson.Result, problem string) {
 	toSkip, err := strconv.ParseUint(segment, 10, 31)
 	if err != nil {
@@ -94,9 +96,9 @@ func arrayElement(array gjson.Result, segment string) (found gjson.Result, probl
 	return found, ""
 }
 
-// objectMember rejects ambiguous keys. gjson takes the first of two equal keys, but
-// encoding/json takes the last and ignores case. A client that sent both could
-// lock one value while the handler works on the other.
+// objectMember returns the member of object with this name, and rejects ambiguous keys. gjson takes
+// the first of two equal keys, but encoding/json takes the last and ignores case. A client that
+// sent both could lock one value while the handler works on the other.
 func objectMember(object gjson.Result, name string) (found gjson.Result, problem string) {
 	count := 0
 	object.ForEach(func(key, value gjson.Result) bool {

@@ -51,8 +51,8 @@ func (req *request) handlerDidNotReturn() bool {
 	return req.cause == ErrRunFailed
 }
 
-// notePanic must be deferred. It sets req.panicked and lets the panic continue. ctx and w
-// belong to the handler.
+// notePanic records a panic of the handler in req.panicked, and lets the panic continue. It must be
+// deferred. ctx and w belong to the handler.
 func (req *request) notePanic(ctx context.Context, w http.ResponseWriter, sent respwriter.Progress) {
 	if !req.handlerDidNotReturn() {
 		return

@@ -229,6 +229,7 @@ type apiError struct {
 	Code    string          `json:"code"`
 }
 
+// newAPIError converts d to an error object in the format of OpenAI's API.
 func newAPIError(d Denial) apiError {
 	e := apiError{Message: d.Detail, Type: "invalid_request_error", Code: string(d.Reason)}
 	if d.Reason == Busy {

@@ -131,6 +131,7 @@ type pairedLease struct {
 	disarm    func() bool
 }
 
+// newPairedLease combines the two leases of a request. wait is the limit of the request's wait.
 func newPairedLease(primary, secondary lock.Lease, wait time.Duration) *pairedLease {
 	p := &pairedLease{Lease: primary, secondary: secondary, fence: primary.Fence()}
 

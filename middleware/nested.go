@@ -37,6 +37,7 @@ const (
 	innerAnswered             // An inner guard has responded without its handler.
 )
 
+// newScope returns the context that describes this guard to its features and to inner guards.
 func (req *request) newScope() *scope {
 	g := req.guard
 	env := guard.Env{

@@ -25,7 +25,8 @@ func Route(ctx context.Context) string {
 	return ""
 }
 
-// newDetails returns nil without WithObserver, because the log needs no details.
+// newDetails returns the telemetry details for r, with its route. It returns nil without
+// WithObserver, because the log needs no details.
 func (g *Guard) newDetails(r *http.Request) *telemetry.Details {
 	if !g.customObserver {
 		return nil

@@ -61,6 +61,7 @@ var (
 	}
 )
 
+// stop ends the message that the query names, or else the current holder of the request's key.
 func (req *request) stop() (stopped bool, err error) {
 	g := req.guard
 	ctx := req.r.Context()

@@ -36,6 +36,8 @@ type limitedLease struct {
 	panicked any           // panic of the observer inside report
 }
 
+// limitHold wraps lease so that its context ends after WithMaxHold. The observer then gets
+// [lock.Overran].
 func (g *Guard) limitHold(parent context.Context, lease lock.Lease) *limitedLease {
 	ctx, cancel := context.WithTimeoutCause(parent, g.maxHold, lock.ErrMaxHold)
 	l := &limitedLease{Lease: lease, cancel: cancel, reported: make(chan struct{})}

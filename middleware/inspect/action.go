@@ -33,6 +33,7 @@ var actions = map[string]struct {
 	"release":   {lock.Inspector.ForceRelease, released},
 }
 
+// act handles a POST, which interrupts or releases one lease.
 func (h *handler) act(w http.ResponseWriter, r *http.Request) {
 	if h.origins.Check(r) != nil {
 		writeError(w, r, http.StatusForbidden, "Requests from another origin are not allowed.")

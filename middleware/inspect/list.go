@@ -43,6 +43,7 @@ func (m millis) String() string {
 	return d.String()
 }
 
+// list responds with one page of the held keys, as JSON or HTML.
 func (h *handler) list(w http.ResponseWriter, r *http.Request) {
 	q, problem := h.parseQuery(r.URL.RawQuery)
 	if problem != "" {
@@ -77,7 +78,8 @@ func (h *handler) list(w http.ResponseWriter, r *http.Request) {
 	writePage(w, view{List: list, Params: r.URL.Query(), Actions: h.actions, Hidden: h.mask.hides()})
 }
 
-// parseQuery returns a message for the client if a parameter is invalid.
+// parseQuery converts a query string to a [lock.Query]. It returns a message for the client if a
+// parameter is invalid.
 func (h *handler) parseQuery(raw string) (q lock.Query, problem string) {
 	params, err := url.ParseQuery(raw)
 	if err != nil {

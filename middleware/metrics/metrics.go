@@ -116,6 +116,7 @@ func (m *Metrics) Observer(next lock.Observer) lock.Observer {
 	}
 }
 
+// record updates the metrics for e. It passes the events of a request to the series of its route.
 func (m *Metrics) record(ctx context.Context, e lock.Event) {
 	switch e := e.(type) {
 	case lock.Unprotected:
@@ -202,6 +203,7 @@ type routeSeries struct {
 	held, fallback         prometheus.Gauge
 }
 
+// seriesOf returns the series of route, and creates them on first use.
 func (m *Metrics) seriesOf(route *telemetry.Route) *routeSeries {
 	if s, ok := m.routes.Load(route); ok {
 		return s.(*routeSeries)
@@ -234,6 +236,7 @@ func (m *Metrics) seriesOf(route *telemetry.Route) *routeSeries {
 	return s
 }
 
+// record updates the route's series for one event of a request.
 func (s *routeSeries) record(d *telemetry.Details, e lock.Event) {
 	if !d.WaitStart.IsZero() {
 		s.wait.Observe(d.Wait.Seconds())
@@ -293,6 +296,7 @@ func (s slotMetrics) describe(ch chan<- *prometheus.Desc) {
 	s.wait.Describe(ch)
 }
 
+// collect sends the gauges of the pools, combined by name, and the histogram of the waits.
 func (s slotMetrics) collect(ch chan<- prometheus.Metric, pools map[*telemetry.Pool]bool) {
 	type use struct{ size, held, waiting int64 }
 	byName := make(map[string]use) // several Lockers can have a pool with the same name

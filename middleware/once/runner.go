@@ -59,6 +59,8 @@ func New(l lock.Locker, name string, keep time.Duration, opts ...Option) (*Runne
 	return r, nil
 }
 
+// openStore returns the store for the records, or an error if that store does not suit the Locker
+// and the options.
 func (r *Runner) openStore() (records.Store, error) {
 	set, err := stores.Open(r.store)
 	lockKind := stores.KindOf(r.locks)

@@ -29,6 +29,8 @@ func (b *callBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// read passes the provider's body through the tap, and returns the bytes that the tap forwards. It
+// does not hold the mutex while it waits for the provider.
 func (c *call) read(p []byte) (n int, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -50,6 +50,7 @@ func (b *Budget) Reserve(ctx context.Context, subject string, limits []Limit, to
 	return b.reserveForModel(ctx, p, "", Estimate{Completion: tokens})
 }
 
+// reserveForModel adds the price of model and the estimate to p, and reserves p for a job.
 func (b *Budget) reserveForModel(ctx context.Context, p *plan, model string, e Estimate) (_ *Reservation, err error) {
 	if err := checkTokens(e.Prompt, max(e.Completion, 0)); err != nil {
 		return nil, err

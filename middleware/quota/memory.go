@@ -115,7 +115,8 @@ func (m *memory) key(subject string) subjectKey {
 	return subjectKey{m.namespace, string(sum[:])}
 }
 
-// sweep checks two subjects, so that it removes subjects faster than writes add them.
+// sweep removes subjects that have nothing left to count. Each call checks two subjects, so that it
+// removes subjects faster than writes add them.
 func (m *memory) sweep() {
 	m.mu.Lock()
 	defer m.mu.Unlock()

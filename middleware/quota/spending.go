@@ -95,6 +95,8 @@ func (s *spending) planForTransport(r *http.Request) (middleware.Spending, error
 	return s, nil
 }
 
+// addScope adds the request's subject and limits in scope to the plan, unless the request has no
+// limits there.
 func (s *spending) addScope(r *http.Request, scope Scope) error {
 	limits := scope.Limits(r)
 	if err := checkLimits(limits); err != nil || len(limits) == 0 {

@@ -128,6 +128,8 @@ func decode(data string) (*record, error) {
 	return rec, nil
 }
 
+// decode reads the status, length, header, trailer and body of a response in the given version of
+// the format.
 func (rec *response) decode(d *decoder, version byte) {
 	rec.status = d.number(999)
 	rec.length = d.number(math.MaxInt) - 1
@@ -282,6 +284,7 @@ func (b body) joined() blocks.Block {
 	return block
 }
 
+// encode appends the body to e, as a list of blocks or as the single block of version 1.
 func (b body) encode(e *encoder) {
 	if b.version() == blockVersion {
 		e.number(len(b))

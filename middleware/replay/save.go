@@ -90,6 +90,8 @@ func (rec *Recorder) HandlerContext(ctx context.Context, r *http.Request, c midd
 	return context.WithValue(ctx, saverKey{}, s)
 }
 
+// save validates r and writes it in tx as the request's record. If the request has no
+// Idempotency-Key, save only checks the lease in tx.
 func (s *saver) save(ctx context.Context, tx records.Tx, r Response) error {
 	if s.keyed && s.claim == nil {
 		return errNoClaim

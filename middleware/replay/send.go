@@ -40,6 +40,7 @@ func (rec *response) send(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
+// sendBody writes the recorded body, and flushes where the handler flushed.
 func (rec *response) sendBody(w http.ResponseWriter) error {
 	out := http.NewResponseController(w)
 	send := func(p []byte, flush bool) error {

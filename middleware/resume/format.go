@@ -122,7 +122,8 @@ func (r *reader) readSegment(ctx context.Context, emit func(sse.Event)) error {
 	return nil
 }
 
-// decodeSegment returns the value for r.end.
+// decodeSegment calls emit for the unread events of an archived segment, and returns the value for
+// r.end.
 func (r *reader) decodeSegment(data string, emit func(sse.Event)) error {
 	s, err := parseSegment(data)
 	if err != nil {

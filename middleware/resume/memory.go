@@ -71,6 +71,8 @@ func (m *memory) Append(_ context.Context, id runs.LogID, u runs.Update) (read b
 	return read, nil
 }
 
+// apply adds the segments and entries of u to log, and counts their memory. New segments replace
+// all earlier entries.
 func (m *memory) apply(log *memoryLog, u runs.Update) {
 	for _, s := range u.Archive {
 		log.archive = append(log.archive, s.Data)

@@ -38,7 +38,8 @@ func Observer(next lock.Observer) lock.Observer {
 	}
 }
 
-// record creates each span when its period has ended, so no state outlives the call.
+// record adds the spans and the outcome of e to the request's trace. It creates each span when its
+// period has ended, so no state outlives the call.
 func record(ctx context.Context, e lock.Event) {
 	parent := trace.SpanFromContext(ctx)
 	d := telemetry.FromContext(ctx)
