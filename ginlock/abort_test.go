@@ -33,6 +33,7 @@ func TestQuietAbortsBreaksTheResponseWithoutAPanic(t *testing.T) {
 						}
 						panic(http.ErrAbortHandler)
 					}, func(*gin.Context) { t.Error("a later handler ran") })
+
 					assert.Error(t, send(t, sitetest.Serve(t, router, protocol.http2), http.MethodPost).Err)
 					assert.Nil(t, receive(t, panics, "the end of the request"))
 				})
@@ -91,8 +92,10 @@ func TestQuietAbortsHidesNoPanicFromAGuard(t *testing.T) {
 				router.ServeHTTP(w, r)
 				done <- struct{}{}
 			}), true)
+
 			assert.Error(t, send(t, srv, http.MethodPost, sitetest.Set("Idempotency-Key", "k")).Err)
 			receive(t, done, "the end of the request")
+
 			assert.Contains(t, send(t, srv, http.MethodPost, sitetest.Set("Idempotency-Key", "k")).Text, string(middleware.CutShort))
 			assert.False(t, recovered.Load())
 		})

@@ -45,6 +45,7 @@ func TestOnlyRoutesOfTheGroupAreGuarded(t *testing.T) {
 		lease, _ := lock.From(c.Request.Context())
 		c.String(http.StatusOK, lease.Key())
 	}
+
 	router := gin.New()
 	router.HandleMethodNotAllowed = true
 	router.GET("/healthz", func(c *gin.Context) { c.String(http.StatusOK, "ok") })
@@ -76,6 +77,7 @@ func TestOnlyRoutesOfTheGroupAreGuarded(t *testing.T) {
 		{"no route inside the group", http.MethodGet, "/sessions/s1/nowhere", "", "", 404, "404"},
 		{"other method", http.MethodGet, "/json", "", "", 405, "405"},
 	}
+
 	served := 0
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -91,6 +93,7 @@ func TestOnlyRoutesOfTheGroupAreGuarded(t *testing.T) {
 			served++
 		}
 	}
+
 	assert.Equal(t, served, calls)
 }
 
@@ -110,6 +113,7 @@ func TestRejectedRequestAbortsTheChain(t *testing.T) {
 		assert.True(t, c.IsAborted())
 	})
 	router.POST("/", ginlock.New(locks, user, middleware.WithWait(0)), count, count)
+
 	w := httptest.NewRecorder()
 	router.ServeHTTP(w, request(t, http.MethodPost, "/", ""))
 	assert.Zero(t, ran)
@@ -140,6 +144,7 @@ func TestOnlyInnerHandlersGetTheGuardedRequest(t *testing.T) {
 		assert.Same(t, own, c.Request)
 		assert.Same(t, writer, c.Writer)
 	})
+
 	var seen guardtest.Events
 	router.POST("/:id", ginlock.New(memlock.New(), user, middleware.WithObserver(seen.Observe)), func(c *gin.Context) {
 		lease, ok := lock.From(c.Request.Context())
@@ -153,6 +158,7 @@ func TestOnlyInnerHandlersGetTheGuardedRequest(t *testing.T) {
 		c.Writer = &struct{ gin.ResponseWriter }{c.Writer} // never restored by the handler
 		c.String(http.StatusCreated, "made")
 	})
+
 	w := httptest.NewRecorder()
 	router.ServeHTTP(w, request(t, http.MethodPost, "/7", ""))
 	assert.Equal(t, http.StatusCreated, w.Code)
@@ -181,9 +187,11 @@ func TestTokensArriveOneByOne(t *testing.T) {
 			})
 			srv := sitetest.Serve(t, router, p.http2)
 			srv.Client().Timeout = testkit.LongTimeout
+
 			resp, err := srv.Client().Do(request(t, http.MethodPost, srv.URL, ""))
 			require.NoError(t, err, "the first flush did not reach the client")
 			defer resp.Body.Close()
+
 			lines := bufio.NewScanner(resp.Body)
 			count := 0
 			for lines.Scan() {
@@ -208,6 +216,7 @@ func TestPanicReachesRecoveryAfterTheRelease(t *testing.T) {
 		c.AbortWithStatus(http.StatusInternalServerError)
 	}))
 	router.POST("/", ginlock.New(locks, user), func(*gin.Context) { panic("broken") })
+
 	w := httptest.NewRecorder()
 	router.ServeHTTP(w, request(t, http.MethodPost, "/", ""))
 	assert.Equal(t, "broken", value)
@@ -243,6 +252,7 @@ func TestNestedGuardsAcquireEachKeyOnce(t *testing.T) {
 	guard := func(key keyfuncs.Func) gin.HandlerFunc {
 		return ginlock.New(locks, key, middleware.WithWait(0), middleware.WithObserver(seen.Observe))
 	}
+
 	router := gin.New()
 	group := router.Group("/sessions/:session", guard(user))
 	group.Use(guard(keyfuncs.PathValue("session")))
@@ -254,12 +264,14 @@ func TestNestedGuardsAcquireEachKeyOnce(t *testing.T) {
 		c.String(http.StatusOK, "%s %s", lease.Key(), body)
 	})
 	srv := sitetest.Serve(t, router, false)
+
 	for range 2 {
 		got := send(t, srv, "POST", sitetest.Path("/sessions/s1"), sitetest.Body("text"))
 		require.NoError(t, got.Err)
 		require.Equal(t, http.StatusOK, got.StatusCode)
 		require.Equal(t, "s1 text", got.Text)
 	}
+
 	require.Eventually(t, func() bool { return len(guardtest.Of[lock.Released](&seen)) == 4 }, 10*time.Second, time.Millisecond)
 	require.Len(t, seen.All(), 8)
 	requireFree(t, locks)
@@ -289,6 +301,7 @@ func TestInnerGuardEnforcesItsMaxHold(t *testing.T) {
 				}
 				<-c.Request.Context().Done()
 			})
+
 			if got := send(t, sitetest.Serve(t, router, p.http2), "POST"); half {
 				require.Error(t, got.Err)
 			} else {
@@ -309,6 +322,7 @@ func BenchmarkHandler(b *testing.B) {
 	router := gin.New()
 	router.POST("/plain/:session", set, func(*gin.Context) {})
 	router.POST("/guarded/:session", set, ginlock.New(memlock.New(), key), func(*gin.Context) {})
+
 	for _, path := range []string{"/plain/s1", "/guarded/s1"} {
 		b.Run(path[1:len(path)-3], func(b *testing.B) {
 			w, r := httptest.NewRecorder(), request(b, http.MethodPost, path, "")

@@ -116,12 +116,14 @@ func sendTogether(t *testing.T, srv *httptest.Server, g *gate, n int, method str
 	answers := make([]sitetest.Answer, n)
 	open := sync.OnceFunc(func() { close(g.open) })
 	defer open()
+
 	var all sync.WaitGroup
 	for i := range n {
 		all.Go(func() { answers[i] = send(t, srv, method, append([]sitetest.Change{requestID(i)}, changes...)...) })
 		receive(t, g.inside, "the leader's handler")
 	}
 	awaitFollowers(t, n-1)
+
 	open()
 	all.Wait()
 	return answers

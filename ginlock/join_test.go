@@ -36,6 +36,7 @@ func TestFollowersRunOnlyOuterMiddleware(t *testing.T) {
 		c.JSON(http.StatusOK, gin.H{"run": g.runs.Load()})
 	}, func(*gin.Context) { later.Add(1) })
 	srv := sitetest.Serve(t, router, false)
+
 	answers := sendTogether(t, srv, g, 50, "POST", sitetest.Body(`{"prompt":"hello"}`))
 	srv.Close()
 	requireRoles(t, answers)
@@ -53,6 +54,7 @@ func TestFollowersGetEachEventAsItIsWritten(t *testing.T) {
 			next := make(chan int, 1)
 			finish := sync.OnceFunc(func() { close(next) })
 			defer finish()
+
 			router := gin.New()
 			router.POST("/", joining(), g.pass, func(c *gin.Context) {
 				c.Stream(func(io.Writer) bool {
@@ -65,6 +67,7 @@ func TestFollowersGetEachEventAsItIsWritten(t *testing.T) {
 			})
 			srv := sitetest.Serve(t, router, p.http2)
 			srv.Client().Timeout = testkit.LongTimeout
+
 			clients := make(chan *bufio.Scanner, 3)
 			for range cap(clients) {
 				go func() {
@@ -78,12 +81,14 @@ func TestFollowersGetEachEventAsItIsWritten(t *testing.T) {
 				}()
 			}
 			awaitFollowers(t, cap(clients)-1)
+
 			close(g.open)
 			next <- 0
 			var all []*bufio.Scanner
 			for range cap(clients) {
 				all = append(all, receive(t, clients, "the response header"))
 			}
+
 			for i := range 5 {
 				if i > 0 {
 					next <- i
@@ -95,6 +100,7 @@ func TestFollowersGetEachEventAsItIsWritten(t *testing.T) {
 					}
 				}
 			}
+
 			finish()
 			for _, client := range all {
 				require.False(t, client.Scan())
@@ -127,6 +133,7 @@ func TestResponseOfOuterMiddlewareIsNotShared(t *testing.T) {
 		{"Bind", func(c *gin.Context) { _ = c.BindJSON(&struct{}{}) }, 400, `{"error":"EOF","id":"%d"}`},
 		{"value", func(c *gin.Context) { c.Set("result", c.GetHeader("X-Request-Id")) }, 200, `{"result":"%d"}`},
 	}
+
 	for _, tt := range tests {
 		for _, p := range protocols {
 			t.Run(tt.name+"/"+p.name, func(t *testing.T) {
@@ -144,6 +151,7 @@ func TestResponseOfOuterMiddlewareIsNotShared(t *testing.T) {
 					running.Add(-1)
 				})
 				srv := sitetest.Serve(t, router, p.http2)
+
 				answers := sendTogether(t, srv, g, 4, "POST")
 				for i, a := range answers {
 					require.NoError(t, a.Err)
@@ -168,12 +176,14 @@ func TestFingerprintCanIncludeAGinValue(t *testing.T) {
 		rest, err := middleware.Fingerprint(r, body)
 		return name + " " + rest, err
 	})
+
 	for _, custom := range []bool{true, false} {
 		t.Run(fmt.Sprint("custom=", custom), func(t *testing.T) {
 			guard, want := joining(), []string{"alice", "alice"}
 			if custom {
 				guard, want = joining(byUser), []string{"alice", "bob"}
 			}
+
 			g := newGate()
 			open := sync.OnceFunc(func() { close(g.open) })
 			defer open()
@@ -183,6 +193,7 @@ func TestFingerprintCanIncludeAGinValue(t *testing.T) {
 			srv := sitetest.Serve(t, router, false)
 			bodies := make(chan string, 2)
 			post := func(name string) { bodies <- send(t, srv, "POST", sitetest.Body("hello"), requestID(name)).Text }
+
 			go post("alice")
 			receive(t, g.inside, "the first handler")
 			go post("bob")
@@ -191,6 +202,7 @@ func TestFingerprintCanIncludeAGinValue(t *testing.T) {
 			} else {
 				awaitFollowers(t, 1)
 			}
+
 			open()
 			require.ElementsMatch(t, want, []string{receive(t, bodies, "a response"), receive(t, bodies, "a response")})
 		})
@@ -211,6 +223,7 @@ func TestOnlyTheOuterGuardSharesAndSetsTheRole(t *testing.T) {
 				if inner == nil {
 					inner = locks
 				}
+
 				router := gin.New()
 				outside := router.Group("/", ginlock.New(locks, user, sharer, middleware.WithWait(30*time.Second)))
 				outside.Group("/", ginlock.New(inner, user, sharer, middleware.WithWait(30*time.Second))).
@@ -221,6 +234,7 @@ func TestOnlyTheOuterGuardSharesAndSetsTheRole(t *testing.T) {
 						c.String(http.StatusOK, "run")
 					})
 				srv := sitetest.Serve(t, router, false)
+
 				start := time.Now()
 				answers := sendTogether(t, srv, g, 4, "POST")
 				require.Less(t, time.Since(start), 10*time.Second)
@@ -257,14 +271,17 @@ func TestNestedGuardsDoNotDeadlock(t *testing.T) {
 	srv := sitetest.Serve(t, router, false)
 	done := make(chan sitetest.Answer, 3)
 	post := func() { done <- send(t, srv, "POST") }
+
 	go post()
 	receive(t, g.inside, "the first handler")
 	go post()
 	awaitFollowers(t, 1)
+
 	close(g.open)
 	receive(t, between, "the second request to hold the outer key")
 	go post()
 	awaitFrames(t, "join.(*viewer).lead(", 1) // The third request waits for the outer key.
+
 	close(resume)
 	for range 3 {
 		a := receive(t, done, "a response: the requests wait for each other")

@@ -44,6 +44,7 @@ func TestLeaderPanicFailsAllClients(t *testing.T) {
 		{"inside/status set", true, statusSet, 500, ""},
 		{"inside/after", true, after, 200, whole}, // gin ends the response normally
 	}
+
 	for _, tt := range tests {
 		for _, p := range protocols {
 			t.Run(tt.name+"/"+p.name, func(t *testing.T) {
@@ -56,6 +57,7 @@ func TestLeaderPanicFailsAllClients(t *testing.T) {
 				router.Use(handlers...)
 				router.POST("/", g.pass, tt.h)
 				srv := sitetest.Serve(t, router, p.http2)
+
 				for i, a := range sendTogether(t, srv, g, 3, "POST") {
 					if tt.status == 0 {
 						require.Error(t, a.Err, i)
@@ -67,6 +69,7 @@ func TestLeaderPanicFailsAllClients(t *testing.T) {
 						require.Contains(t, a.Text, tt.body)
 					}
 				}
+
 				send(t, srv, "POST") // A later request runs the handler again.
 				require.EqualValues(t, 2, g.runs.Load())
 			})
@@ -88,6 +91,7 @@ func TestRecoveredPanicWithAnErrorRunsOnce(t *testing.T) {
 				_ = c.Error(io.EOF)
 				panic("after an error")
 			})
+
 			answers := sendTogether(t, sitetest.Serve(t, router, false), g, 3, "POST")
 			requireRoles(t, answers)
 			for _, a := range answers {
@@ -108,6 +112,7 @@ func TestHijackedConnectionIsNotShared(t *testing.T) {
 		{"immediately", func(*gin.Context) {}, ""},
 		{"after the header", func(c *gin.Context) { c.Status(101); c.Writer.WriteHeaderNow() }, "HTTP/1.1 101 Switching Protocols\r\n"},
 	}
+
 	for _, upgrade := range []bool{false, true} {
 		for _, tt := range tests {
 			t.Run(fmt.Sprintf("%s/upgrade=%t", tt.name, upgrade), func(t *testing.T) {
@@ -119,6 +124,7 @@ func TestHijackedConnectionIsNotShared(t *testing.T) {
 						c.Header("Connection", "Upgrade")
 					}
 					tt.h(c)
+
 					conn, rw, err := c.Writer.Hijack()
 					if !assert.NoError(t, err) {
 						return
@@ -131,6 +137,7 @@ func TestHijackedConnectionIsNotShared(t *testing.T) {
 					assert.NoError(t, rw.Flush())
 				})
 				srv := sitetest.Serve(t, router, false)
+
 				dial := func() net.Conn {
 					conn, err := net.Dial("tcp", srv.Listener.Addr().String())
 					require.NoError(t, err)
@@ -142,12 +149,14 @@ func TestHijackedConnectionIsNotShared(t *testing.T) {
 					fmt.Fprint(conn, text+"\r\n")
 					return conn
 				}
+
 				first := dial()
 				receive(t, g.inside, "the first handler")
 				second := dial()
 				if !upgrade {
 					awaitFollowers(t, 1)
 				}
+
 				close(g.open)
 				for i, conn := range []net.Conn{first, second} {
 					fmt.Fprintf(conn, "hello %d\n", i)
@@ -190,6 +199,7 @@ func TestHandlerContinuesAfterTheLeaderDisconnects(t *testing.T) {
 					c.Set("user", c.GetHeader("X-Request-Id"))
 				})
 				router.POST("/other", func(c *gin.Context) { assert.NotSame(t, leader.Load(), c) })
+
 				router.POST("/", joining(), func(c *gin.Context) { leader.Store(c) }, g.pass, func(c *gin.Context) {
 					c.SSEvent("", "first")
 					assert.NoError(t, c.Request.Context().Err())
@@ -208,6 +218,7 @@ func TestHandlerContinuesAfterTheLeaderDisconnects(t *testing.T) {
 					c.String(http.StatusOK, c.GetString("user"))
 				})
 				srv := sitetest.Serve(t, router, p.http2)
+
 				ctx, disconnect := context.WithCancel(t.Context())
 				first := make(chan error, 1)
 				r := request(t, "POST", srv.URL, "", requestID(0)).WithContext(ctx)
@@ -216,12 +227,14 @@ func TestHandlerContinuesAfterTheLeaderDisconnects(t *testing.T) {
 				second := make(chan sitetest.Answer, 1)
 				go func() { second <- send(t, srv, "POST") }()
 				awaitFollowers(t, 1)
+
 				disconnect()
 				require.ErrorIs(t, <-first, context.Canceled)
 				receive(t, gone, "the server to detect the disconnect")
 				for range 20 {
 					require.Equal(t, http.StatusOK, send(t, srv, "POST", sitetest.Path("/other")).StatusCode)
 				}
+
 				close(g.open)
 				a := receive(t, second, "the follower's response")
 				require.NoError(t, a.Err)
@@ -242,6 +255,7 @@ func TestHandlerIsCancelledWhenAllClientsDisconnect(t *testing.T) {
 		ended <- c.Request.Context().Err()
 	})
 	srv := sitetest.Serve(t, router, false)
+
 	ctx, disconnect := context.WithCancel(t.Context())
 	errs := make(chan error, 3)
 	for range cap(errs) {
@@ -250,6 +264,7 @@ func TestHandlerIsCancelledWhenAllClientsDisconnect(t *testing.T) {
 	}
 	receive(t, g.inside, "the handler") // followers can join before it starts
 	awaitFollowers(t, 2)
+
 	close(g.open)
 	disconnect()
 	require.ErrorIs(t, receive(t, ended, "CloseNotify"), context.Canceled)

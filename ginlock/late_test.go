@@ -47,6 +47,7 @@ func TestWebhookThatFinishesAfterATimeoutRunsOnce(t *testing.T) {
 		"plain inner":   func() gin.HandlerFunc { return ginlock.New(memlock.New(), user) },
 		"joining inner": func() gin.HandlerFunc { return joining() },
 	}
+
 	for name, tt := range map[string]struct {
 		before, after gin.HandlerFunc // the parts of the handler before and after the timeout
 		runs          int
@@ -72,6 +73,7 @@ func TestWebhookThatFinishesAfterATimeoutRunsOnce(t *testing.T) {
 						time.Sleep(1500 * time.Millisecond)
 						tt.after(c)
 					})
+
 					deliverThreeTimes(t, router)
 					require.Equal(t, tt.runs, runs)
 				})
@@ -99,6 +101,7 @@ func TestLateEmpty200OfAWrappedRouterLosesNoWebhook(t *testing.T) {
 					runs++
 					<-c.Request.Context().Done()
 				}, tt.respond)
+
 				deliverThreeTimes(t, httplock.Wrap(webhookGuard(t))(router))
 				require.Equal(t, tt.runs, runs)
 			})
@@ -121,6 +124,7 @@ func TestLateResponseReachesTheClient(t *testing.T) {
 			router := gin.New()
 			lose := func(c *gin.Context) { guardtest.Lose(c.Request.Context(), tt.cause) }
 			router.POST("/", ginlock.New(guardtest.NewLosable(), user, opts...), lose, tt.handler)
+
 			w := httptest.NewRecorder()
 			router.ServeHTTP(w, request(t, "POST", "/", ""))
 			require.Equal(t, tt.status, w.Code, "%s, %s", name, guard)

@@ -40,6 +40,7 @@ func TestEachMountGuardsOrWarns(t *testing.T) {
 	const warning = "guard/no_route"
 	ok := func(c *gin.Context) { c.String(http.StatusOK, "ok") }
 	reject := func(c *gin.Context) { c.AbortWithStatus(http.StatusUnauthorized) }
+
 	for name, tt := range map[string]struct {
 		mount    func(r *gin.Engine, guard fn)
 		status   int
@@ -74,6 +75,7 @@ func TestEachMountGuardsOrWarns(t *testing.T) {
 			router.GET("/other", ok) // With that option, gin 1.10.0 panics if it has no route.
 			router.Use(gin.Recovery())
 			tt.mount(router, ginlock.New(memlock.New(), user, middleware.WithObserver(seen.Observe)))
+
 			router.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/", nil))
 			assert.Equal(t, tt.status, w.Code)
 			assert.Equal(t, tt.problems, seen.Problems())
@@ -133,6 +135,7 @@ func TestForwardedResponseIsReplayed(t *testing.T) {
 				if tt.key == nil {
 					tt.key = keyfuncs.Const("order")
 				}
+
 				router := gin.New()
 				router.Use(gin.LoggerWithWriter(io.Discard), ginlock.New(memlock.New(), tt.key, opts...))
 				for from, to := range map[string]string{"/v1": "/v2", "/v2": "/v3"} {
@@ -140,6 +143,7 @@ func TestForwardedResponseIsReplayed(t *testing.T) {
 				}
 				router.POST("/v3", func(c *gin.Context) { c.Header("X-Run", fmt.Sprint(runs.Add(1))) }, tt.handler)
 				srv := sitetest.Serve(t, router, false)
+
 				for range 2 {
 					got := sitetest.Post(srv.Client(), srv.URL+"/v1", sitetest.Set("Idempotency-Key", "k"))
 					require.NoError(t, got.Err)
@@ -166,6 +170,7 @@ func TestForwardedResponseIsReplayedOnAnUnknownGin(t *testing.T) {
 		c.String(http.StatusCreated, "run %d", runs.Add(1))
 	})
 	srv := sitetest.Serve(t, router, false)
+
 	for range 2 {
 		assert.Equal(t, "run 1", sitetest.Post(srv.Client(), srv.URL+"/v1", sitetest.Set("Idempotency-Key", "k")).Text)
 	}
@@ -222,6 +227,7 @@ func TestForwardedPanicIsNotReplayed(t *testing.T) {
 		post := func() sitetest.Answer {
 			return sitetest.Post(srv.Client(), srv.URL+"/v1", sitetest.Set("Idempotency-Key", "k"), sitetest.Body("x"))
 		}
+
 		first := post()
 		assert.True(t, first.Err != nil || first.StatusCode == http.StatusInternalServerError, "the first response looks complete")
 		assert.EventuallyWithT(t, func(t *assert.CollectT) { // An abort can arrive before the record.

@@ -46,6 +46,7 @@ func TestHeadersFromBothWritersArrive(t *testing.T) {
 				c.Header("X-Removed", "")
 				c.String(http.StatusOK, "ok")
 			})
+
 			got := send(t, sitetest.Serve(t, router, false), http.MethodPost, sitetest.Set("Idempotency-Key", name))
 			require.NoError(t, got.Err)
 			assert.Equal(t, []string{"n=", "n=x", "n=xx", "n=xxx"}, got.Header["Set-Cookie"])
@@ -111,6 +112,7 @@ func TestOuterMiddlewareSeesTheInnerRequest(t *testing.T) {
 	assert.False(t, held)
 	_, recorded := replay.OperationID(after.Context())
 	assert.False(t, recorded)
+
 	require.NoError(t, after.Context().Err())
 	cancel(errShutdown)
 	assert.Equal(t, errShutdown, context.Cause(after.Context()))

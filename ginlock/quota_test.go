@@ -44,6 +44,7 @@ func TestQuotaChargesAsWithNetHTTP(t *testing.T) {
 			router := gin.New()
 			router.Use(ginlock.New(memlock.New(), keyfuncs.Const("key"), middleware.WithQuota(budget)))
 			router.POST("/", tt.handler)
+
 			var left string
 			for range 2 { // The second response shows the charge for the first request.
 				w := httptest.NewRecorder()

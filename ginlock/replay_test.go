@@ -43,6 +43,7 @@ func TestReplayRunsNoHandler(t *testing.T) {
 		{"error rendered by outer middleware", func(c *gin.Context) { _ = c.Error(errors.New("bad")) }, 422, "bad", false},
 		{"5xx", func(c *gin.Context) { c.String(http.StatusBadGateway, "no") }, 502, "no", false},
 	}
+
 	for _, tt := range tests {
 		for _, p := range protocols {
 			t.Run(tt.name+"/"+p.name, func(t *testing.T) {
@@ -60,6 +61,7 @@ func TestReplayRunsNoHandler(t *testing.T) {
 					tt.h(c)
 				})
 				srv := sitetest.Serve(t, router, p.http2)
+
 				for i := range 3 {
 					got := send(t, srv, "POST", sitetest.Set("Idempotency-Key", "k"))
 					require.NoError(t, got.Err)
@@ -93,6 +95,7 @@ func TestRetryIsRejectedIfOuterMiddlewareWroteTheResponse(t *testing.T) {
 		c.Set("text", "from outer middleware")
 	})
 	srv := sitetest.Serve(t, router, false)
+
 	for _, status := range []int{http.StatusOK, http.StatusConflict, http.StatusConflict} {
 		got := send(t, srv, "POST", sitetest.Set("Idempotency-Key", "k"))
 		require.NoError(t, got.Err)
@@ -126,12 +129,14 @@ func TestCachedBodyIsCompared(t *testing.T) {
 			func(c *gin.Context) { require.NoError(t, c.ShouldBindBodyWithJSON(&order)) },
 			ginlock.New(memlock.New(), key, middleware.WithReplay(replay.New(nil, time.Minute, replay.WithUnkeyed(time.Minute)))),
 			func(c *gin.Context) { runs++; c.String(http.StatusOK, "%s %d", order.Item, runs) })
+
 		buy := func(item string, idempotencyKey ...string) string {
 			w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", strings.NewReader(`{"cart":1,"item":"`+item+`"}`))
 			r.Header["Idempotency-Key"] = idempotencyKey
 			router.ServeHTTP(w, r)
 			return w.Body.String()
 		}
+
 		require.Equal(t, []string{"nuts 1", "bread 2", "nuts 1"}, []string{buy("nuts"), buy("bread"), buy("nuts")})
 		require.Equal(t, []string{"nuts 3", "nuts 3"}, []string{buy("nuts", "k"), buy("nuts", "k")})
 		require.Contains(t, buy("bread", "k"), middleware.Reused)
@@ -146,6 +151,7 @@ func TestContextThatDescendsFromGinsContext(t *testing.T) {
 		limits := func(*http.Request) []quota.Limit { return []quota.Limit{quota.Tokens(1e6, time.Hour)} }
 		return joining(middleware.WithReplay(replay.New(nil, time.Minute)), middleware.WithQuota(quota.New(nil, user, limits)))
 	}
+
 	for name, chain := range map[string][]gin.HandlerFunc{
 		"before a guard":     {addTenant, guard()},
 		"before two guards":  {addTenant, guard(), guard()},
@@ -164,6 +170,7 @@ func TestContextThatDescendsFromGinsContext(t *testing.T) {
 				require.NoError(t, reservation.Settle(c, 1))
 				c.Status(http.StatusBadGateway)
 			})
+
 			for _, status := range []int{http.StatusBadGateway, http.StatusConflict} {
 				w := httptest.NewRecorder()
 				router.ServeHTTP(w, request(t, http.MethodPost, "/", "", sitetest.Set("Idempotency-Key", "k")))

@@ -58,11 +58,13 @@ func TestValue(t *testing.T) {
 		{"struct", person{"u1"}, "", keyfuncs.ErrMalformed},
 		{"slice", []string{"u1"}, "", keyfuncs.ErrMalformed},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			c, _ := gin.CreateTestContext(httptest.NewRecorder())
 			c.Request = request(t, http.MethodPost, "/", "")
 			c.Set("user", tt.value)
+
 			got, err := ginlock.Value("user")(ginlock.Request(c))
 			assert.ErrorIs(t, err, tt.err)
 			assert.Equal(t, tt.want, got)
@@ -106,6 +108,7 @@ func TestRequestIsACopy(t *testing.T) {
 		c.Set("user", "another")
 		assert.Empty(t, c.Request.PathValue("id"))
 	})
+
 	for _, path := range []string{"/a", "/b", "/c"} {
 		router.ServeHTTP(httptest.NewRecorder(), request(t, http.MethodPost, path, ""))
 	}
@@ -125,12 +128,14 @@ func TestRequestKeepsThePathValuesOfAnOuterServeMux(t *testing.T) {
 		assert.Equal(t, "t1", r.PathValue("tenant"))
 		assert.Equal(t, "7", r.PathValue("id"))
 	})
+
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /outer/{id}/", func(w http.ResponseWriter, r *http.Request) {
 		http.StripPrefix("/outer/o1", router).ServeHTTP(w, r)
 		assert.Equal(t, "o1", r.PathValue("id"))
 		assert.Empty(t, r.PathValue("tenant"))
 	})
+
 	w := httptest.NewRecorder()
 	mux.ServeHTTP(w, request(t, http.MethodPost, "/outer/o1/t1/7", ""))
 	assert.Equal(t, http.StatusOK, w.Code)
@@ -177,6 +182,7 @@ func TestContextLookupsAcceptAGinContext(t *testing.T) {
 		assert.False(t, ok, "hidden lease")
 		c.Status(http.StatusCreated)
 	})
+
 	w := httptest.NewRecorder()
 	router.ServeHTTP(w, request(t, http.MethodPost, "/", ""))
 	assert.Equal(t, http.StatusCreated, w.Code)
@@ -192,6 +198,7 @@ func TestMountedRouterReportsItsOwnRoute(t *testing.T) {
 	})))
 	mux := http.NewServeMux()
 	mux.Handle("/", router)
+
 	mux.ServeHTTP(httptest.NewRecorder(), request(t, http.MethodPost, "/orders/7", ""))
 	assert.Equal(t, "/orders/:id", route)
 	assert.Equal(t, "/", key, "released versions lock this key")
@@ -211,6 +218,7 @@ func TestMultipartFilesAreRemoved(t *testing.T) {
 			files <- f.(*os.File).Name()
 		}
 	}
+
 	locks := memlock.New()
 	router := gin.New()
 	router.POST("/gin", ginlock.New(locks, user), func(c *gin.Context) { upload(c.Writer, c.Request) })
@@ -230,6 +238,7 @@ func TestMultipartFilesAreRemoved(t *testing.T) {
 		require.NoError(t, err)
 		_, _ = part.Write(make([]byte, 11<<20)) // more than a form ever keeps in memory
 		require.NoError(t, w.Close())
+
 		require.NoError(t, send(t, srv, "POST", sitetest.Path(path), sitetest.Body(form.String()), sitetest.Set("Content-Type", w.FormDataContentType())).Err)
 		name := receive(t, files, "the name of the temporary file")
 		require.Eventually(t, func() bool {

@@ -43,6 +43,7 @@ func loseLease(t *testing.T, http2, shared, recovery bool, cause error, h gin.Ha
 		h(c)
 		guardtest.Lose(c.Request.Context(), cause)
 	})
+
 	return sendTogether(t, sitetest.Serve(t, router, http2), g, n, "POST"), locks
 }
 
@@ -92,6 +93,7 @@ func TestLeaseLossAbortsAPartialResponse(t *testing.T) {
 			c.Writer.Flush()
 		}},
 	}
+
 	for _, tt := range tests {
 		for _, p := range protocols {
 			for _, mode := range []struct{ shared, recovery bool }{{false, false}, {false, true}, {true, true}} {
@@ -125,6 +127,7 @@ func TestLeaseLossKeepsACompleteResponse(t *testing.T) {
 		{"no content", http.MethodPost, func(c *gin.Context) { c.AbortWithStatus(http.StatusNoContent) }, 204, ""},
 		{"HEAD", http.MethodHead, func(c *gin.Context) { c.String(http.StatusOK, "whole") }, 200, ""},
 	}
+
 	for _, tt := range tests {
 		for _, p := range protocols {
 			t.Run(tt.name+"/"+p.name, func(t *testing.T) {
@@ -134,6 +137,7 @@ func TestLeaseLossKeepsACompleteResponse(t *testing.T) {
 					tt.h(c)
 					guardtest.Lose(c.Request.Context(), lock.ErrExpired)
 				})
+
 				got := send(t, sitetest.Serve(t, router, p.http2), tt.method)
 				require.NoError(t, got.Err)
 				assert.Equal(t, tt.status, got.StatusCode)
@@ -160,6 +164,7 @@ func TestHijackedConnectionOutlivesTheLease(t *testing.T) {
 				if lost {
 					guardtest.Lose(c.Request.Context(), lock.ErrStolen)
 				}
+
 				go func() {
 					defer close(served)
 					defer conn.Close()
@@ -171,15 +176,18 @@ func TestHijackedConnectionOutlivesTheLease(t *testing.T) {
 				}()
 			})
 			srv := sitetest.Serve(t, router, false)
+
 			conn, err := net.Dial("tcp", srv.Listener.Addr().String())
 			require.NoError(t, err)
 			defer conn.Close()
 			fmt.Fprint(conn, "GET / HTTP/1.1\r\nHost: x\r\nX-User-ID: u1\r\n\r\n")
 			guardtest.Await[lock.Released](t, &seen)
+
 			fmt.Fprint(conn, "hello\n")
 			echo, err := io.ReadAll(conn)
 			require.NoError(t, err)
 			assert.Equal(t, "hello\n", string(echo))
+
 			<-served
 			requireFree(t, locks)
 			assert.Len(t, seen.All(), 2)
@@ -199,6 +207,7 @@ func TestDenialReplacesTheErrorOfAStoppedHandler(t *testing.T) {
 			return router
 		}
 	}
+
 	adapters := map[string]adapter{
 		"gin": withGin(func(c *gin.Context) {
 			c.JSON(http.StatusInternalServerError, gin.H{"error": "try again"})
@@ -217,6 +226,7 @@ func TestDenialReplacesTheErrorOfAStoppedHandler(t *testing.T) {
 			return h
 		},
 	}
+
 	maxHold := middleware.WithMaxHold(50 * time.Millisecond)
 	for adapter, handler := range adapters {
 		recorded := func() middleware.Option { return middleware.WithReplay(replay.New(nil, time.Hour)) }
@@ -244,12 +254,14 @@ func TestDenialReplacesTheErrorOfAStoppedHandler(t *testing.T) {
 					require.NoError(t, err)
 					guards = append(guards, g)
 				}
+
 				srv := sitetest.Serve(t, handler(guards, func(r *http.Request) {
 					if c.cause != nil {
 						guardtest.Lose(r.Context(), c.cause)
 					}
 					<-r.Context().Done()
 				}), false)
+
 				got := send(t, srv, "POST", sitetest.Set("Idempotency-Key", "a"))
 				require.NoError(t, got.Err)
 				assert.Equal(t, c.status, got.StatusCode)
@@ -270,6 +282,7 @@ func TestRecoveryLogsNoHeadersOfAStoppedRequest(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			g, err := middleware.NewGuard(memlock.New(), user, middleware.WithResume(resume.New(nil), user))
 			require.NoError(t, err)
+
 			var logged strings.Builder
 			router := gin.New()
 			router.Use(func(c *gin.Context) {
@@ -284,6 +297,7 @@ func TestRecoveryLogsNoHeadersOfAStoppedRequest(t *testing.T) {
 				end()
 			})
 			srv := sitetest.Serve(t, router, false)
+
 			var bodies []io.Reader
 			for _, method := range []string{http.MethodPost, http.MethodGet} {
 				r := request(t, method, srv.URL, "")
@@ -295,12 +309,14 @@ func TestRecoveryLogsNoHeadersOfAStoppedRequest(t *testing.T) {
 				defer resp.Body.Close()
 				bodies = append(bodies, resp.Body)
 			}
+
 			_, err = g.Interrupt(t.Context(), "u1")
 			require.NoError(t, err)
 			for _, body := range bodies {
 				_, err := io.ReadAll(body)
 				assert.Error(t, err)
 			}
+
 			srv.Close()
 			assert.NotContains(t, logged.String(), "secret")
 		})
@@ -327,9 +343,11 @@ func TestStreamEndsOnStopOrDisconnect(t *testing.T) {
 					})
 				})
 				srv := sitetest.Serve(t, router, false)
+
 				resp, err := srv.Client().Do(request(t, http.MethodPost, srv.URL, ""))
 				require.NoError(t, err)
 				defer resp.Body.Close()
+
 				end(locks, resp)
 				assert.True(t, receive(t, endedEarly, "the end of c.Stream"))
 			})

@@ -31,6 +31,7 @@ func TestSharedWriterBehavesLikeGinsWriter(t *testing.T) {
 	require.NoError(t, os.WriteFile(file, []byte(strings.Repeat("0123456789", 1000)), 0o600))
 	modified := time.Date(2020, 1, 2, 3, 4, 5, 0, time.UTC)
 	large := strings.Repeat("0123456789abcdef", 8<<10)
+
 	tests := []struct {
 		name   string
 		method string
@@ -163,6 +164,7 @@ func TestSharedWriterBehavesLikeGinsWriter(t *testing.T) {
 		}},
 		{"Pusher", "GET", func(c *gin.Context, probe func()) { c.String(200, "%t", c.Writer.Pusher() != nil) }},
 	}
+
 	for _, tt := range tests {
 		for _, p := range protocols {
 			t.Run(tt.name+"/"+p.name, func(t *testing.T) {
@@ -225,6 +227,7 @@ func serveProbed(t *testing.T, http2 bool, n int, method string, guard gin.Handl
 		defer mu.Unlock()
 		outer[id] = stateOf(c.Writer)
 	}, guard, g.pass)
+
 	router.Handle(method, "/", func(c *gin.Context) {
 		probe := func() { inner = append(inner, stateOf(c.Writer)) }
 		probe()
@@ -232,6 +235,7 @@ func serveProbed(t *testing.T, http2 bool, n int, method string, guard gin.Handl
 		probe()
 	})
 	srv := sitetest.Serve(t, router, http2)
+
 	answers = sendTogether(t, srv, g, n, method)
 	srv.Close() // waits for the outer middleware
 	require.EqualValues(t, 1, g.runs.Load())
@@ -314,6 +318,7 @@ func TestJoinWorksWithReplacedWriters(t *testing.T) {
 			c.String(http.StatusCreated, copied.GetHeader("X-User-ID"))
 		}, "u1"},
 	}
+
 	positions := []struct {
 		name            string
 		outside, inside bool
@@ -324,6 +329,7 @@ func TestJoinWorksWithReplacedWriters(t *testing.T) {
 		{"inside", false, true, true},
 		{"inside, not restored", false, true, false},
 	}
+
 	for _, tt := range handlers {
 		for _, position := range positions {
 			for _, p := range protocols {
@@ -344,6 +350,7 @@ func TestJoinWorksWithReplacedWriters(t *testing.T) {
 						assert.True(t, w.Written())
 						sizes = append(sizes, w.Size())
 					})
+
 					if position.outside {
 						router.Use(compress(position.restore))
 					}
@@ -353,10 +360,12 @@ func TestJoinWorksWithReplacedWriters(t *testing.T) {
 					}
 					router.POST("/", tt.h)
 					srv := sitetest.Serve(t, router, p.http2)
+
 					answers := sendTogether(t, srv, g, 3, "POST", sitetest.Set("Accept-Encoding", "gzip"))
 					srv.Close()
 					requireRoles(t, answers)
 					require.EqualValues(t, 1, g.runs.Load())
+
 					lengths := make([]int, len(answers))
 					for i, a := range answers {
 						require.Equal(t, http.StatusCreated, a.StatusCode)
@@ -383,6 +392,7 @@ func TestPanicRestoresTheReplacedWriter(t *testing.T) {
 		panic("swapped")
 	})
 	srv := sitetest.Serve(t, router, false)
+
 	for _, a := range sendTogether(t, srv, g, 3, "POST") {
 		require.NoError(t, a.Err)
 		require.Equal(t, http.StatusInternalServerError, a.StatusCode)

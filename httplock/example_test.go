@@ -44,6 +44,7 @@ func ExampleWrap() {
 		fmt.Println(err) // every problem with the arguments
 		return
 	}
+
 	started := make(chan struct{})
 	chat := http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		close(started)

@@ -30,6 +30,7 @@ func TestPanicsOnMisuse(t *testing.T) {
 		{"nil handler", func() { wrap(nil) }, []string{"the handler to wrap is nil"}},
 		{"nil HandlerFunc", func() { wrap(http.HandlerFunc(nil)) }, []string{"the handler to wrap is nil"}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			defer func() {
@@ -45,6 +46,7 @@ func TestPanicsOnMisuse(t *testing.T) {
 					assert.Contains(t, text, want)
 				}
 			}()
+
 			tt.f()
 		})
 	}

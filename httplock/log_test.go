@@ -33,6 +33,7 @@ func TestLogCallsNoOutageAConfigurationProblem(t *testing.T) {
 		defer locks.Close()
 		guard := httplock.New(locks, keyfuncs.Path, middleware.WithObserver(seen.Observe), middleware.WithFallback(memlock.New()),
 			middleware.WithReplay(replay.New(locks, time.Minute)), middleware.WithResume(resume.New(locks), keyfuncs.Path))
+
 		post := func(idempotencyKey string, work func()) {
 			r := httptest.NewRequest(http.MethodPost, "/", nil)
 			r.Header.Set("Idempotency-Key", idempotencyKey)
@@ -42,6 +43,7 @@ func TestLogCallsNoOutageAConfigurationProblem(t *testing.T) {
 				_, _ = io.WriteString(w, "data: x\n\n")
 			})).ServeHTTP(httptest.NewRecorder(), r)
 		}
+
 		post("before", func() {
 			link.Refuse()
 			link.Cut()

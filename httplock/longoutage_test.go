@@ -68,9 +68,11 @@ func TestFallbacksInALongOutage(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
 	open := new(connections)
+
 	// Each service has its own database, so that no request waits for a holder in another service.
 	// The limit of one second does not apply to a request that is queued in Redis.
 	client := func(db int) *redis.Client {
@@ -82,6 +84,7 @@ func TestFallbacksInALongOutage(t *testing.T) {
 	local := serve(t, client(1), middleware.WithFallback(memlock.New()))
 	unlocked := serve(t, client(2), middleware.WithFallback(lock.Open))
 	services := map[string]*service{"none": none, "local": local, "open": unlocked}
+
 	const keys = 3 // few keys, so that some requests wait
 	loads := make(map[string]*load)
 	began := time.Now()
@@ -97,22 +100,26 @@ func TestFallbacksInALongOutage(t *testing.T) {
 	time.Sleep(10 * time.Second)
 	early := open.usage()
 	time.Sleep(5 * time.Second)
+
 	proxy.Refuse(true)
 	proxy.CutAll()
 	time.Sleep(5 * time.Second)
 	proxy.Refuse(false) // the black hole applies again
 	time.Sleep(10 * time.Second)
+
 	late := open.usage()
 	t.Logf("after 10 s: %+v, after 30 s: %+v", early, late)
 	require.LessOrEqual(t, late.goroutines, early.goroutines+20)
 	require.LessOrEqual(t, late.heap, early.heap+4<<20)
 	require.LessOrEqual(t, late.connections, int64(3*(20+9)))
 	requireFastFailure(t, loads["none"], outage)
+
 	proxy.BlackHole(false)
 	over := time.Now()
 	for _, l := range loads {
 		requireServed(t, l, over.Add(2*time.Second))
 	}
+
 	for name, l := range loads {
 		l.stop()
 		all := l.between(outage, over)
@@ -125,6 +132,7 @@ func TestFallbacksInALongOutage(t *testing.T) {
 		t.Logf("%s: %d requests, later ones median %v, 99 %% %v", name, len(all), percentile(settled, 50), percentile(settled, 99))
 		require.Less(t, percentile(settled, 50), percentile(l.unguarded(outage, over), 50)+100*time.Millisecond, name)
 	}
+
 	require.Zero(t, none.overlaps)
 	require.Zero(t, local.overlaps)
 	require.Zero(t, local.unfenced)
@@ -140,11 +148,13 @@ func TestFailoverUnderLoad(t *testing.T) {
 	began := time.Now()
 	l := s.load(200, 50)
 	requireServed(t, l, began.Add(500*time.Millisecond))
+
 	master := sentinel.Master()
 	master.Kill()
 	began = time.Now()
 	sentinel.AwaitMaster(master)
 	requireServed(t, l, time.Now().Add(outageTTL+time.Second))
+
 	all := l.between(began, time.Now())
 	for _, a := range all {
 		require.Contains(t, []int{http.StatusOK, http.StatusServiceUnavailable}, a.status, a.body)
@@ -167,18 +177,22 @@ func TestOutageUnderLoad(t *testing.T) {
 		{"stopped", func(s *redistest.Server, _ *redistest.Proxy) { s.Pause() }, func(s *redistest.Server, _ *redistest.Proxy) { s.Resume() }, time.Second},
 		{"killed", func(s *redistest.Server, _ *redistest.Proxy) { s.Kill() }, func(s *redistest.Server, _ *redistest.Proxy) { s.Restart() }, outageTTL + time.Second},
 	}
+
 	for _, f := range failures {
 		t.Run(f.name, func(t *testing.T) {
 			server := redistest.Start(t)
 			proxy := redistest.NewProxy(t, server.Addr())
 			s := serve(t, newClient(t, proxy.Addr()))
+
 			began := time.Now()
 			l := s.load(200, 50)
 			requireServed(t, l, began.Add(500*time.Millisecond))
+
 			f.begin(server, proxy)
 			began = time.Now()
 			time.Sleep(4 * time.Second)
 			requireFastFailure(t, l, began)
+
 			f.over(server, proxy)
 			requireServed(t, l, time.Now().Add(f.back))
 			l.stop()
@@ -200,6 +214,7 @@ func requireFastFailure(t *testing.T, l *load, began time.Time) {
 		}
 	}
 	require.False(t, firstFailure.IsZero(), "no request got 503")
+
 	after, baseline := l.between(firstFailure, until), l.unguarded(firstFailure, until)
 	t.Logf("first 503 after %v; then %d replies: median %v, 90 %% %v, 99 %% %v, all %v; unguarded: %v, %v, %v, %v", firstFailure.Sub(began).Round(time.Millisecond),
 		len(after), percentile(after, 50), percentile(after, 90), percentile(after, 99), percentile(after, 100),

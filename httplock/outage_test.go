@@ -37,6 +37,7 @@ func (s *service) load(perSecond, keys int) *load {
 	ctx, cancel := context.WithCancel(s.t.Context())
 	l := &load{running: make(map[*time.Time]bool)}
 	var all sync.WaitGroup
+
 	post := func(key string, replies *[]reply) {
 		l.mu.Lock()
 		start := base.Ptr(time.Now())
@@ -48,6 +49,7 @@ func (s *service) load(perSecond, keys int) *load {
 		*replies = append(*replies, a)
 		delete(l.running, start)
 	}
+
 	all.Go(func() {
 		tick := time.NewTicker(time.Second / time.Duration(perSecond))
 		defer tick.Stop()
@@ -63,6 +65,7 @@ func (s *service) load(perSecond, keys int) *load {
 			}
 		}
 	})
+
 	l.stop = sync.OnceFunc(func() { cancel(); all.Wait(); transport.CloseIdleConnections() })
 	s.t.Cleanup(l.stop)
 	return l
@@ -147,6 +150,7 @@ func requireServed(t *testing.T, l *load, by time.Time) {
 	require.Eventually(t, func() bool {
 		return len(l.between(by, time.Now())) > 0 && len(l.unguarded(by, time.Now())) > 0
 	}, testkit.LongTimeout, time.Millisecond, "no request got a reply")
+
 	until := time.Now()
 	l.awaitReplies(t, until)
 	served := l.between(by, until)
@@ -162,6 +166,7 @@ func TestFlappingUnderLoad(t *testing.T) {
 	proxy := redistest.NewProxy(t, server.Addr())
 	s := serve(t, newClient(t, proxy.Addr()))
 	l := s.load(200, 50)
+
 	began := time.Now()
 	for i := range 10 {
 		proxy.Refuse(i%2 == 0)
@@ -174,6 +179,7 @@ func TestFlappingUnderLoad(t *testing.T) {
 			require.NotZero(t, statuses(l.between(from, until))[http.StatusOK], "no request was served while Redis was available")
 		}
 	}
+
 	requireServed(t, l, time.Now())
 	requireWithinASecond(t, l, began, time.Now().Add(-time.Second))
 	require.Zero(t, s.overlaps)
@@ -188,6 +194,7 @@ func TestContentionIsNotAnOutage(t *testing.T) {
 			l := s.load(1000, 1)
 			time.Sleep(2 * time.Second)
 			l.stop()
+
 			n := statuses(l.between(time.Time{}, time.Now()))
 			require.Positive(t, n[http.StatusTooManyRequests])
 			require.Positive(t, n[http.StatusOK])

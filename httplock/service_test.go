@@ -44,11 +44,13 @@ func serve(t testing.TB, client redis.UniversalClient, opts ...middleware.Option
 	locks, err := redislock.New(client, redislock.WithObserver(quiet))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, locks.Close()) })
+
 	s := &service{t: t, locks: locks, running: make(map[string]int), fences: make(map[string]uint64)}
 	guard := httplock.New(locks, keyfuncs.Path, append([]middleware.Option{middleware.WithObserver(quiet), middleware.WithTTL(outageTTL)}, opts...)...)
 	paths := http.NewServeMux()
 	paths.Handle("/", guard(s))
 	paths.HandleFunc("/"+unguarded, func(w http.ResponseWriter, _ *http.Request) { time.Sleep(2 * time.Millisecond) })
+
 	server := httptest.NewServer(paths)
 	t.Cleanup(server.Close)
 	s.url = server.URL
@@ -64,6 +66,7 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	lease, ok := lock.From(r.Context())
 	assert.True(s.t, ok)
 	key := lease.Key()
+
 	s.mu.Lock()
 	if s.running[key]++; s.running[key] > 1 {
 		s.overlaps++
@@ -77,11 +80,13 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		s.fences[key] = fence
 	}
 	s.mu.Unlock()
+
 	if s.work != nil {
 		s.work(key)
 	} else {
 		time.Sleep(2 * time.Millisecond)
 	}
+
 	s.mu.Lock()
 	s.running[key]--
 	s.mu.Unlock()
@@ -101,6 +106,7 @@ func (s *service) post(client *http.Client, key string) (a reply) {
 	a.start = time.Now()
 	watch := testkit.StartStopwatch()
 	defer func() { a.withoutLag = watch.Stop() }()
+
 	resp, err := client.Post(s.url+"/"+key, "application/json", strings.NewReader("{}"))
 	if !assert.NoError(s.t, err) {
 		return a
@@ -108,6 +114,7 @@ func (s *service) post(client *http.Client, key string) (a reply) {
 	body, err := io.ReadAll(resp.Body)
 	assert.NoError(s.t, err)
 	assert.NoError(s.t, resp.Body.Close())
+
 	a.took, a.status, a.body = time.Since(a.start), resp.StatusCode, string(body)
 	if a.status == http.StatusServiceUnavailable || a.status == http.StatusTooManyRequests {
 		assert.NotEmpty(s.t, resp.Header.Get("Retry-After"))

@@ -36,6 +36,7 @@ func TestCookieFromAnOuterWriterMakesAResponsePersonal(t *testing.T) {
 			runs++
 			_, _ = io.WriteString(w, "welcome")
 		}))
+
 		for range 2 {
 			r := httptest.NewRequest(http.MethodPost, "/", nil)
 			r.Header.Set("Cookie", cookie)

@@ -105,6 +105,7 @@ func TestAbsentBodyIsMissing(t *testing.T) {
 			assert.Equal(t, body, r.Body)
 		})
 	}
+
 	r, _ := streamed(strings.NewReader("")) // an empty chunked body
 	missing(`keyfuncs: JSON "user": missing`).check(t, keyfuncs.JSON("user"), r)
 }
@@ -131,6 +132,7 @@ func TestOversizedBodyStaysReadable(t *testing.T) {
 			_, err := keyfuncs.FirstOf(keyfuncs.JSON("user"), keyfuncs.Const("fallback"))(r)
 			assertTooLarge(t, err, keyfuncs.MaxBody)
 		}
+
 		got, err := io.ReadAll(r.Body)
 		require.NoError(t, err)
 		assert.True(t, body == string(got))
@@ -169,6 +171,7 @@ func TestOuterMaxBytesReaderLimitsTheBody(t *testing.T) {
 func TestReadErrorIsMalformedAndReachesTheHandler(t *testing.T) {
 	broken := errors.New("connection reset by peer")
 	r, src := streamed(io.MultiReader(strings.NewReader(chat[:20]), iotest.ErrReader(broken)))
+
 	for range 2 {
 		key, err := userAndSession(r)
 		assert.Empty(t, key)
@@ -176,6 +179,7 @@ func TestReadErrorIsMalformedAndReachesTheHandler(t *testing.T) {
 		require.ErrorIs(t, err, keyfuncs.ErrMalformed, "a read error is a client error")
 		assert.NotContains(t, err.Error(), broken.Error())
 	}
+
 	src.Reader = strings.NewReader("data that must not be read")
 	for range 2 {
 		got, err := io.ReadAll(r.Body)
@@ -254,12 +258,14 @@ func TestBodyEncodings(t *testing.T) {
 			if tt.contentType == urlencoded {
 				f = keyfuncs.FormValue("id")
 			}
+
 			if key, err := f(r); tt.err != "" {
 				require.ErrorContains(t, err, tt.err)
 			} else {
 				require.NoError(t, err)
 				require.Equal(t, "7", key)
 			}
+
 			body, err := io.ReadAll(r.Body)
 			require.NoError(t, err)
 			require.Equal(t, tt.body, string(body))
@@ -283,11 +289,13 @@ func server(t *testing.T, f keyfuncs.Func) (*httptest.Server, <-chan seen) {
 		s := seen{path: r.URL.Path}
 		defer func() { requests <- s }()
 		defer r.Body.Close()
+
 		r = r.WithContext(r.Context()) // The package documentation requires a copy.
 		if s.key, s.err = f(r); s.err != nil {
 			w.WriteHeader(http.StatusTeapot)
 			return
 		}
+
 		body, err := io.ReadAll(r.Body)
 		s.body, s.err, s.length, s.encoding, s.trailer = string(body), err, r.ContentLength, r.TransferEncoding, r.Trailer.Get("X-Sum")
 	}), true)
@@ -354,6 +362,7 @@ func TestReadingTheBodySends100Continue(t *testing.T) {
 		require.NoError(t, err)
 		// The server sends 100 when the Func starts to read.
 		require.Equal(t, 100, status(t, r))
+
 		_, err = io.WriteString(conn, chat)
 		require.NoError(t, err)
 		assert.Equal(t, 200, status(t, r))
@@ -380,11 +389,13 @@ func TestUnreadBodyIsNotParsedAsTheNextRequest(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			srv, requests := server(t, userAndSession)
 			conn, r := connect(t, srv)
+
 			go func() { // ends with the connection
 				_, _ = io.WriteString(conn, "POST /first HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"+body)
 			}()
 			assert.Equal(t, http.StatusTeapot, status(t, r))
 			assert.Equal(t, "/first", (<-requests).path)
+
 			_, err := http.ReadResponse(r, nil)
 			require.Error(t, err, "the server sent a second response")
 			srv.Close()

@@ -72,9 +72,11 @@ func ExampleJSON() {
 			fmt.Println(err)
 			return
 		}
+
 		whole, _ := io.ReadAll(r.Body)
 		fmt.Printf("%s %s\n", k, whole)
 	}
+
 	pay(`{"order": {"id": 42}}`)
 	pay(`{"order": {}}`)
 	pay(`{"order": {"id": 42, "id": 43}}`) // ambiguous

@@ -41,6 +41,7 @@ func TestFormValue(t *testing.T) {
 		return "--B\r\nContent-Disposition: form-data; name=\"" + name + "\"\r\n\r\n" + value + "\r\n"
 	}
 	file := "--B\r\nContent-Disposition: form-data; name=\"order\"; filename=\"f\"\r\n\r\nfile\r\n"
+
 	for name, c := range map[string]struct {
 		method, contentType, body string
 		want                      want
@@ -129,12 +130,14 @@ func FuzzFormValue(f *testing.F) {
 	f.Add(urlencoded, "order=o1&order=o1")
 	f.Add("multipart/form-data; boundary=B", "--B\r\nContent-Disposition: form-data; name=\"order\"\r\n\r\no1\r\n--B--\r\n")
 	f.Add("multipart/form-data; boundary=\"", "--B")
+
 	f.Fuzz(func(t *testing.T, contentType, body string) {
 		r := form("POST", contentType, body)
 		key, err := keyfuncs.FormValue("order")(r)
 		whole, readErr := io.ReadAll(r.Body)
 		require.NoError(t, readErr)
 		require.Equal(t, body, string(whole))
+
 		if err != nil {
 			assert.True(t, isClientError(err), err)
 			return

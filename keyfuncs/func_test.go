@@ -157,6 +157,7 @@ func TestJoinGivesDifferentPartsDifferentKeys(t *testing.T) {
 		{"\xff", "\xfe"}, {"\xfe", "\xff"}, {"\xff\xfe"}, {"\ufffd", "\ufffd"}, {"\xc3", "\xa9"}, {"é"},
 		{big}, {big, "x"}, {"x", big}, {big + "x"}, {big[1:], "x"}, {big + ":x"}, {strings.Repeat(":", 100_000)}, {strings.Repeat("%3A", 100_000)},
 	}
+
 	seen := map[string][]string{}
 	for _, list := range lists {
 		key, err := joined(list...)(request())
@@ -244,6 +245,7 @@ func TestSorted(t *testing.T) {
 	broken := errors.New("broken")
 	failure := want{err: broken, text: broken.Error()}
 	empty := missing("keyfuncs: key function 2: missing")
+
 	for name, tt := range map[string]struct {
 		a, b          keyfuncs.Func
 		first, second want

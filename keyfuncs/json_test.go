@@ -26,6 +26,7 @@ func TestJSON(t *testing.T) {
 	bad := func(path, why string) want {
 		return malformed("keyfuncs: JSON " + strconv.Quote(path) + ": malformed: " + why)
 	}
+
 	const (
 		invalid = "the body is not valid JSON"
 		latin1  = "the body must be encoded in UTF-8, not Latin-1 (ISO-8859-1) or another character encoding"
@@ -36,6 +37,7 @@ func TestJSON(t *testing.T) {
 		nested  = "an object or array makes no key"
 		tooBig  = "a number is out of range"
 	)
+
 	for _, c := range []struct {
 		path, body string
 		want       want
@@ -116,6 +118,7 @@ func TestJSON(t *testing.T) {
 		t.Run(c.path+" in "+c.body[:min(len(c.body), 60)], func(t *testing.T) {
 			r := post(c.body)
 			c.want.check(t, keyfuncs.JSON(c.path), r)
+
 			rest, err := io.ReadAll(r.Body)
 			require.NoError(t, err)
 			assert.True(t, c.body == string(rest), "the body has changed")
@@ -137,6 +140,7 @@ func viaEncodingJSON(body []byte, segments ...string) (any, error) {
 	dec := json.NewDecoder(bytes.NewReader(body))
 	dec.UseNumber()
 	err := dec.Decode(&value)
+
 	for _, s := range segments {
 		switch v := value.(type) {
 		case map[string]any:
@@ -162,6 +166,7 @@ func FuzzJSON(f *testing.F) {
 	} {
 		f.Add([]byte(seed))
 	}
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		for path, segments := range map[string][]string{"user": {"user"}, "a.b.1.c": {"a", "b", "1", "c"}, "0": {"0"}} {
 			r := httptest.NewRequest(http.MethodPost, "/", bytes.NewReader(body))
@@ -169,10 +174,12 @@ func FuzzJSON(f *testing.F) {
 			whole, readErr := io.ReadAll(r.Body)
 			require.NoError(t, readErr)
 			assert.True(t, bytes.Equal(body, whole))
+
 			if err != nil {
 				assert.True(t, isClientError(err), err)
 				continue
 			}
+
 			// If there is a key, encoding/json must find the same value.
 			found, err := viaEncodingJSON(bytes.TrimPrefix(body, []byte("\ufeff")), segments...)
 			require.NoError(t, err)
@@ -204,6 +211,7 @@ func FuzzJSONPath(f *testing.F) {
 				assert.True(t, ok && strings.HasPrefix(text, "keyfuncs: JSON: path "), "%v", p)
 			}
 		}()
+
 		key, err := keyfuncs.JSON(path)(post(`{"user":"u1","a":{"b":"x"},"a.b":"y","#":[],"0":["z"]}`))
 		if err == nil {
 			assert.Contains(t, []string{"u1", "x", "y", "z"}, key)
@@ -223,8 +231,10 @@ func TestJSONKeyIsIndependentOfFormatting(t *testing.T) {
 				doc[k] = rapid.SampledFrom([]any{nil, true, 1.5, "user", `"`, `\`, []any{"user", map[string]any{"user": 1}}, map[string]any{"user": "x"}}).Draw(t, "other")
 			}
 		}
+
 		body, err := json.MarshalIndent(doc, "", rapid.SampledFrom([]string{"", " ", "\t"}).Draw(t, "indent"))
 		require.NoError(t, err)
+
 		key, err := keyfuncs.JSON("user")(post(string(body)))
 		require.NoError(t, err)
 		assert.Equal(t, want, key)

@@ -112,6 +112,7 @@ func TestErrorsNeverShowTheValue(t *testing.T) {
 		"Cookie", "sid="+secret+"; sid=x", "X-Forwarded-For", secret)
 	r.RemoteAddr = "10.0.0.1:1"
 	r.URL.RawQuery = "q=" + secret + "&q=x"
+
 	for _, f := range []keyfuncs.Func{
 		keyfuncs.Header("X-User-ID"), keyfuncs.Bearer, keyfuncs.Cookie("sid"), keyfuncs.Query("q"), keyfuncs.RemoteIP(prefix("10.0.0.0/8")),
 	} {
@@ -307,6 +308,7 @@ func TestRemoteIPIgnoresForgedEntries(t *testing.T) {
 		} else {
 			lines = append(lines, "203.0.113.7")
 		}
+
 		key, err := f(from("10.0.0.1:1", lines...))
 		require.NoError(t, err)
 		assert.Equal(t, "203.0.113.7", key)
@@ -318,6 +320,7 @@ func FuzzRemoteIP(f *testing.F) {
 	f.Add("[2001:db8::1%eth0]:1", "[::1]:80")
 	f.Add("@", ",,,")
 	f.Add("10.0.0.1", "[[::1]], ]10.0.0.1[")
+
 	key := keyfuncs.RemoteIP(prefix("10.0.0.0/8"), prefix("2001:db8::/32"))
 	f.Fuzz(func(t *testing.T, peer, forwarded string) {
 		got, err := key(from(peer, forwarded))
@@ -325,11 +328,13 @@ func FuzzRemoteIP(f *testing.F) {
 			assert.Empty(t, got)
 			return
 		}
+
 		if network, err := netip.ParsePrefix(got); err == nil {
 			assert.Equal(t, 64, network.Bits())
 			assert.Equal(t, network.Masked(), network)
 			return
 		}
+
 		addr, err := netip.ParseAddr(got)
 		require.NoError(t, err)
 		assert.True(t, addr.Is4())

@@ -53,6 +53,7 @@ func BenchmarkUnjoined(b *testing.B) {
 			b.Run(response.name+"/"+guard.name, func(b *testing.B) {
 				g := newGuard(b, &stub{}, guard.opts...)
 				r, w := request(b, http.MethodPost, "/"), nopWriter{make(http.Header)}
+
 				b.ReportAllocs()
 				for b.Loop() {
 					clear(w.header)

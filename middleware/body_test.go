@@ -40,6 +40,7 @@ func TestDisconnectIsDetectedWhileARequestWithABodyWaits(t *testing.T) {
 			body, _ := io.ReadAll(r.Body)
 			ran <- string(body)
 		})
+
 	held := hold(t, locks)
 	for range 5 {
 		require.NoError(t, sendRaw(t, srv, "HTTP/1.1", "Content-Length: 4\r\n\r\ngone").Close())
@@ -62,6 +63,7 @@ func TestHandlerReadsTheBodyUnchanged(t *testing.T) {
 			assert.NoError(t, r.Body.Close())
 			_, _ = w.Write(body)
 		})
+
 		for _, size := range []int{0, 1, 64<<10 - 1, 64 << 10, 64<<10 + 1, 1 << 20} {
 			for _, chunked := range []bool{false, true} {
 				for _, expect := range []string{"", "100-continue"} {
@@ -74,6 +76,7 @@ func TestHandlerReadsTheBodyUnchanged(t *testing.T) {
 							r.Header.Set("Expect", expect)
 						}
 					})
+
 					require.Equal(t, http.StatusOK, resp.StatusCode)
 					require.True(t, sent == resp.Text, "%d bytes, chunked %v, %q", size, chunked, expect)
 				}
@@ -108,6 +111,7 @@ func TestTruncatedBodyFailsTheHandlersRead(t *testing.T) {
 	srv := serve(t, http1, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		guard.ServeHTTP(w, r.WithContext(context.WithoutCancel(r.Context())))
 	}))
+
 	sendHalf(t, srv)
 	awaitWaiting(t, locks, 1)
 	require.NoError(t, held.Release(t.Context()))
@@ -124,12 +128,14 @@ func TestDenyFuncReadsTheBody(t *testing.T) {
 	locks := memlock.New()
 	held := hold(t, locks)
 	defer held.Release(t.Context())
+
 	for _, wait := range []time.Duration{0, 10 * time.Millisecond} {
 		g := newGuard(t, locks, middleware.WithWait(wait), middleware.WithDeny(func(w http.ResponseWriter, r *http.Request, d middleware.Denial) {
 			body, _ := io.ReadAll(r.Body)
 			w.WriteHeader(http.StatusAccepted)
 			_, _ = w.Write(body)
 		}))
+
 		resp := mustFetch(t, guarded(t, http1, g, nothing), sitetest.Body("later"))
 		require.Equal(t, http.StatusAccepted, resp.StatusCode)
 		require.Equal(t, "later", resp.Text)
@@ -206,6 +212,7 @@ func TestBodyKeyFollowsTheGuardsLimit(t *testing.T) {
 		assert.Equal(t, c.status, recordResponse(g, postText(body), nothing).Code, name)
 		assert.Equal(t, c.status, recordResponse(g, postGzip(body), nothing).Code, name)
 	}
+
 	g := bodyKeyGuard(t, middleware.WithBodyMemory(2<<20))
 	assert.Equal(t, 413, recordResponse(g, postText(photoChat(2<<20)), nothing).Code, "a body that can never fit")
 	assert.Equal(t, 400, recordResponse(g, postText(`{"id":"`+strings.Repeat("k", 1<<20+1)+`"}`), nothing).Code, "a huge key")
@@ -239,9 +246,11 @@ func TestBodyMemoryBoundsEveryReader(t *testing.T) {
 			"quota":            {newGuard(t, lock.Open, bound, withTokenQuota()), postText},
 		} {
 			status := func(size int) int { return recordResponse(c.guard, c.request(photoChat(size)), nothing).Code }
+
 			end := stallUpload(c.guard, size, 1)
 			assert.Equal(t, 200, status(size), "%s: a declared length takes no memory", name)
 			end()
+
 			end = stallUpload(c.guard, size, size-1)
 			assert.Equal(t, 503, status(size), name)
 			assert.Equal(t, 200, status(1000), name)
@@ -270,10 +279,12 @@ func TestLargeBodyIsFreedWhenTheHandlerHasReadIt(t *testing.T) {
 		})
 		g := bodyKeyGuard(t, middleware.WithBodyMemory(4<<20), withTokenQuota(estimate), withRecords(), middleware.WithJoin(join.New(nil)))
 		another := func() int { return recordResponse(g, postText(body+" "), nothing).Code }
+
 		w := recordResponse(g, postText(body), func(w http.ResponseWriter, r *http.Request) {
 			before := another()
 			_, err := io.CopyN(io.Discard, r.Body, r.ContentLength)
 			require.NoError(t, err)
+
 			runtime.GC()
 			assert.Nil(t, buffer.Value(), name)
 			fmt.Fprint(w, before, another())
@@ -311,6 +322,7 @@ func TestBodyReadByOuterMiddleware(t *testing.T) {
 		_ = zw.Close()
 		return "application/json", out.String()
 	}
+
 	type steps []func(*http.Request)
 	var (
 		drain   = func(r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) }
@@ -322,6 +334,7 @@ func TestBodyReadByOuterMiddleware(t *testing.T) {
 		restore = func(r *http.Request) { all, _ := io.ReadAll(r.Body); r.Body = io.NopCloser(bytes.NewReader(all)) }
 		sniff   = func(r *http.Request) { b := bufio.NewReader(r.Body); _, _ = b.Peek(4); r.Body = io.NopCloser(b) }
 	)
+
 	for _, tt := range []struct {
 		name    string
 		payload payload
@@ -349,6 +362,7 @@ func TestBodyReadByOuterMiddleware(t *testing.T) {
 			for _, chunked := range []bool{false, true} {
 				t.Run(fmt.Sprintf("%s/%s/chunked=%t", tt.name, p.name, chunked), func(t *testing.T) {
 					t.Parallel()
+
 					var seen guardtest.Events
 					guard := wrap(newGuard(t, memlock.New(), withRecords(), middleware.WithObserver(seen.Observe)), numbered())
 					srv := serve(t, p, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -357,6 +371,7 @@ func TestBodyReadByOuterMiddleware(t *testing.T) {
 						}
 						guard.ServeHTTP(w, r)
 					}))
+
 					pay := func(to string, idempotencyKey ...string) sitetest.Answer {
 						contentType, body := tt.payload(to)
 						a := sitetest.Post(srv.Client(), srv.URL, sitetest.Body(body), func(r *http.Request) {
@@ -368,6 +383,7 @@ func TestBodyReadByOuterMiddleware(t *testing.T) {
 						require.NoError(t, a.Err)
 						return a
 					}
+
 					require.Equal(t, "1", pay("bob").Text)
 					require.Equal(t, "2", pay("eve").Text)
 					if !tt.visible {
@@ -376,6 +392,7 @@ func TestBodyReadByOuterMiddleware(t *testing.T) {
 						require.Len(t, guardtest.Of[lock.Degraded](&seen), 1)
 						return
 					}
+
 					require.Equal(t, "3", pay("bob", "k").Text)
 					require.Equal(t, "3", pay("bob", "k").Text)
 					require.Equal(t, http.StatusUnprocessableEntity, pay("eve", "k").StatusCode)
@@ -405,6 +422,7 @@ func TestConsumedBodyInterruptsInsteadOfJoining(t *testing.T) {
 			_, _ = io.Copy(io.Discard, r.Body)
 			return g.Serve(httptest.NewRecorder(), r, next)
 		}
+
 		go order("nuts", func(_ http.ResponseWriter, r *http.Request) {
 			select {
 			case <-r.Context().Done():
@@ -412,6 +430,7 @@ func TestConsumedBodyInterruptsInsteadOfJoining(t *testing.T) {
 			}
 		})
 		synctest.Wait()
+
 		require.True(t, order("bread", nothing))
 	})
 }

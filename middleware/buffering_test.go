@@ -43,6 +43,7 @@ func TestLoggedAndSharedEventStreamsDisableProxyBuffering(t *testing.T) {
 				opts = append(opts, middleware.WithResume(log, user))
 				methods = append(methods, http.MethodGet)
 			}
+
 			g, finish := newGuard(t, locks, opts...), make(chan struct{})
 			mux := http.NewServeMux()
 			mux.HandleFunc("GET /", g.Resume)

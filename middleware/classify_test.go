@@ -36,6 +36,7 @@ func TestFingerprintComparesURLBodyAndCertificate(t *testing.T) {
 		}
 		return fingerprint(t, r, body)
 	}
+
 	host := func(name string) sitetest.Change { return func(r *http.Request) { r.Host = name } }
 	requestURI := func(uri string) sitetest.Change { return func(r *http.Request) { r.RequestURI = uri } }
 	certificate := func(raw string) sitetest.Change {
@@ -43,6 +44,7 @@ func TestFingerprintComparesURLBodyAndCertificate(t *testing.T) {
 			r.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{Raw: []byte(raw)}, {Raw: []byte("CA")}}}
 		}
 	}
+
 	for _, tt := range []struct {
 		name, a, b string
 		equal      bool
@@ -76,6 +78,7 @@ func TestFingerprintIgnoresOnlyHeadersThatVaryBetweenAttempts(t *testing.T) {
 		}
 		return fingerprint(t, r, "")
 	}
+
 	for _, name := range []string{
 		"Date", "User-Agent", "Content-Length", "Idempotency-Key",
 		"Traceparent", "Tracestate", "B3", "X-B3-Traceid", "Uber-Trace-Id", "Sentry-Trace",
@@ -88,6 +91,7 @@ func TestFingerprintIgnoresOnlyHeadersThatVaryBetweenAttempts(t *testing.T) {
 	} {
 		assert.Equal(t, of(name), of(name, "a"), name)
 	}
+
 	for _, name := range []string{
 		"Accept", "Accept-Encoding", "Accept-Language", "Content-Type", "Origin", "Cookie", "Baggage", "X-Tenant",
 		"Authorization", "X-Api-Key", "X-Consumer-Id", "Cf-Access-Jwt-Assertion", "X-Amzn-Oidc-Identity",
@@ -96,6 +100,7 @@ func TestFingerprintIgnoresOnlyHeadersThatVaryBetweenAttempts(t *testing.T) {
 		assert.NotEqual(t, of(name, "a=1"), of(name, "a=2"), name)
 		assert.NotEqual(t, of(name, "a=1"), of(name), name)
 	}
+
 	assert.NotEqual(t, of("X-A", ""), of("X-A"), "an empty header")
 	assert.NotEqual(t, of("X-A", "a", "b"), of("X-A", "ab"), "two lines, or one")
 	assert.NotEqual(t, of("X-A", "a", "b"), of("X-A", "a, b"), "two lines, or a list")
@@ -163,13 +168,16 @@ func TestWithCaller(t *testing.T) {
 		name := "ann"
 		caller := middleware.WithCaller(func(*http.Request) (string, error) { return name, nil })
 		h := wrap(newGuard(t, memlock.New(), append(extra, withRecords(), caller)...), numbered())
+
 		require.Equal(t, "1", retry(h).Body.String())
 		require.Equal(t, "1", retry(h, "Authorization", "Bearer new", "Cookie", "a=1", "X-Hop", "2").Body.String())
 		for _, header := range []string{"Accept", "Accept-Encoding", "Accept-Language", "Content-Type", "Origin"} {
 			require.Equal(t, http.StatusUnprocessableEntity, retry(h, header, "other").Code, header)
 		}
+
 		name = "bob"
 		require.Equal(t, http.StatusUnprocessableEntity, retry(h).Code)
+
 		name = ""
 		require.Equal(t, http.StatusBadRequest, retry(h).Code)
 	}
@@ -193,6 +201,7 @@ func TestKeyMethodAndOriginAlwaysDistinguishRequests(t *testing.T) {
 		require.Len(t, s.works, 1)
 		return s.works[0]
 	}
+
 	first := work(func(*http.Request) {})
 	require.Equal(t, first, work(func(r *http.Request) { r.URL.Path = "/other" }), "only the fingerprint compares the path")
 	require.NotEqual(t, first, work(func(r *http.Request) { r.Header.Set("X-User-ID", "v") }))
@@ -212,11 +221,13 @@ func TestFingerprintFunction(t *testing.T) {
 			read = v
 			return "", err
 		}))
+
 		require.Equal(t, http.StatusOK, w.Code)
 		require.Equal(t, `{"user":"u"}`, w.Body.String())
 		require.Equal(t, `{"user":"u"}`, got)
 		require.Equal(t, "u", read)
 	})
+
 	tests := []struct {
 		name   string
 		err    error
@@ -225,6 +236,7 @@ func TestFingerprintFunction(t *testing.T) {
 		{"missing", &keyfuncs.Error{Source: "value", Name: "user", Err: keyfuncs.ErrMissing}, http.StatusBadRequest},
 		{"failed", errors.New("database"), http.StatusInternalServerError},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			var s scriptedSharer

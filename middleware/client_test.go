@@ -142,12 +142,14 @@ func TestStalledUploadGets504(t *testing.T) {
 			})
 		})
 	}
+
 	t.Run("nested guard", func(t *testing.T) {
 		locks := memlock.New()
 		inner := wrap(newGuard(t, locks, middleware.WithMaxHold(time.Millisecond)), readBody)
 		srv := guarded(t, http1, newGuard(t, locks), inner.ServeHTTP)
 		requireStatus(t, sendRaw(t, srv, "HTTP/1.1", stalledUpload), http.StatusGatewayTimeout)
 	})
+
 	t.Run("HTTP2", func(t *testing.T) {
 		srv := guarded(t, protocols[1], newGuard(t, memlock.New(), middleware.WithMaxHold(time.Millisecond)), readBody)
 		srv.Client().Timeout = 10 * time.Second
@@ -177,6 +179,7 @@ func TestSlowHandlerKeepsItsConnection(t *testing.T) {
 						readBody(w, r)
 						time.Sleep(time.Minute)
 					}))
+
 					resp := mustFetch(t, srv, func(r *http.Request) { r.Body = io.NopCloser(strings.NewReader("body")) })
 					assert.Equal(t, http.StatusGatewayTimeout, resp.StatusCode)
 					assert.False(t, resp.Close)
@@ -196,12 +199,14 @@ func writeUntilError(w http.ResponseWriter, _ *http.Request) {
 
 func TestStalledDownloadReleasesKey(t *testing.T) {
 	t.Parallel()
+
 	// Closing one direction cancels the request's context before WithMaxHold can.
 	for _, halfClose := range []bool{false, true} {
 		t.Run(fmt.Sprint("halfClose=", halfClose), func(t *testing.T) {
 			eachMounting(t, writeUntilError, func(t *testing.T, h http.Handler, seen *guardtest.Events) {
 				conn := sendRaw(t, serve(t, http1, h), "HTTP/1.1", "\r\n")
 				guardtest.Await[lock.Acquired](t, seen)
+
 				if halfClose {
 					require.NoError(t, conn.CloseWrite())
 				}
@@ -213,6 +218,7 @@ func TestStalledDownloadReleasesKey(t *testing.T) {
 
 func TestStalledFollowerReleasesKey(t *testing.T) {
 	t.Parallel()
+
 	var seen guardtest.Events
 	g := newGuard(t, memlock.New(), middleware.WithJoin(join.New(nil)), middleware.WithMaxHold(time.Minute), middleware.WithObserver(seen.Observe))
 	joined := make(chan struct{})
@@ -221,10 +227,12 @@ func TestStalledFollowerReleasesKey(t *testing.T) {
 		<-joined
 		writeUntilError(w, r)
 	})
+
 	for range 2 {
 		_, err := sendRaw(t, srv, "HTTP/1.1", "\r\n").Read(make([]byte, 1))
 		assert.NoError(t, err)
 	}
+
 	close(joined)
 	_, err := g.Interrupt(t.Context(), "u1")
 	require.NoError(t, err)
@@ -235,6 +243,7 @@ func TestStalledFollowerReleasesKey(t *testing.T) {
 // then ends the upstream's stream.
 func TestFinishedBodyStaysAtEOFAfterAFlush(t *testing.T) {
 	t.Parallel()
+
 	for name, option := range map[string]middleware.Option{"unbuffered": middleware.WithWait(0), "buffered": middleware.WithJoin(join.New(nil))} {
 		lastRead := make(chan error, 1)
 		srv := guarded(t, http1, newGuard(t, memlock.New(), option), func(w http.ResponseWriter, r *http.Request) {
@@ -243,6 +252,7 @@ func TestFinishedBodyStaysAtEOFAfterAFlush(t *testing.T) {
 			_, err := r.Body.Read(make([]byte, 1))
 			lastRead <- err
 		})
+
 		sendRaw(t, srv, "HTTP/1.1", "Content-Length: 4\r\n\r\nbody")
 		assert.Equal(t, io.EOF, <-lastRead, name)
 	}
@@ -277,16 +287,19 @@ func TestStreamIsAbortedAfterAPauseWithoutTheKey(t *testing.T) {
 							panic(http.ErrAbortHandler)
 						}
 					}
+
 					switch setUp {
 					case "join":
 						g = newGuard(t, locks, middleware.WithJoin(join.New(nil)))
 					case "nested":
 						h = wrap(newGuard(t, locks), h).ServeHTTP
 					}
+
 					w := breakRecorder{httptest.NewRecorder(), make(chan time.Time, 1)}
 					r := request(t, http.MethodPost, "/")
 					go recoverAll(wrap(g, h)).ServeHTTP(w, r)
 					synctest.Wait()
+
 					stopped := time.Now()
 					_, err := g.Interrupt(t.Context(), "u1")
 					require.NoError(t, err)

@@ -34,6 +34,7 @@ func TestDenials(t *testing.T) {
 	keyError := func(err error) keyfuncs.Func { return func(*http.Request) (string, error) { return "", err } }
 	busy := func(err error) lock.Locker { return &stub{err: &lock.BusyError{Err: err, Ahead: 1}} }
 	free := &stub{}
+
 	tests := []struct {
 		name   string
 		l      lock.Locker
@@ -55,6 +56,7 @@ func TestDenials(t *testing.T) {
 		{"unavailable", &stub{err: errors.Join(lock.ErrUnavailable, errSecret)}, user, 503, middleware.Unavailable, "the lock service is unavailable", "server_error", "unavailable", "1"},
 		{"unknown", &stub{err: errSecret}, user, 503, middleware.Unavailable, "the lock service is unavailable", "server_error", "unavailable", "1"},
 	}
+
 	for _, tt := range tests {
 		for _, deny := range []struct {
 			name string
@@ -69,6 +71,7 @@ func TestDenials(t *testing.T) {
 				g, err := middleware.NewGuard(tt.l, tt.key, append(deny.opts, middleware.WithObserver(seen.Observe))...)
 				require.NoError(t, err)
 				srv := guarded(t, http1, g, func(http.ResponseWriter, *http.Request) { t.Error("the handler ran") })
+
 				resp := mustFetch(t, srv, sitetest.Body("{"))
 				var body map[string]any
 				require.NoError(t, json.Unmarshal([]byte(resp.Text), &body))
@@ -129,6 +132,7 @@ func TestHeadersAreSetBeforeACustomDenyFuncRuns(t *testing.T) {
 		w.WriteHeader(http.StatusTeapot)
 	}
 	srv := guarded(t, http1, newGuard(t, &stub{err: lock.ErrBusy}, middleware.WithDeny(deny)), nothing)
+
 	resp := mustFetch(t, srv)
 	assert.Equal(t, http.StatusTeapot, resp.StatusCode)
 	assert.Equal(t, "1", resp.Header.Get("Retry-After"))
@@ -170,9 +174,11 @@ func TestRetryAfterIsWhenTheKeyIsFree(t *testing.T) {
 				sendSlow := func() *httptest.ResponseRecorder {
 					return send(t, g, func(http.ResponseWriter, *http.Request) { time.Sleep(hold) })
 				}
+
 				for range 30 {
 					require.Equal(t, http.StatusOK, sendSlow().Code)
 				}
+
 				go sendSlow()
 				synctest.Wait()
 				denied := sendSlow()
@@ -185,6 +191,7 @@ func TestRetryAfterIsWhenTheKeyIsFree(t *testing.T) {
 				millis, err := strconv.Atoi(denied.Header().Get("Retry-After-Ms"))
 				require.NoError(t, err)
 				assert.LessOrEqual(t, millis, seconds*1000)
+
 				time.Sleep(time.Duration(millis) * time.Millisecond)
 				assert.Equal(t, http.StatusOK, sendSlow().Code)
 			})
@@ -206,14 +213,17 @@ func TestRetryAfterAllowsForTheHoldersProgress(t *testing.T) {
 				sendSlow := func(hold time.Duration) http.Header {
 					return send(t, g, func(http.ResponseWriter, *http.Request) { time.Sleep(hold) }).Header()
 				}
+
 				sendSlow(tt.usual)
 				go sendSlow(tt.hold)
 				time.Sleep(tt.arrival)
+
 				got, err := time.ParseDuration(sendSlow(0).Get("Retry-After-Ms") + "ms")
 				require.NoError(t, err)
 				left := tt.hold - tt.arrival - tt.wait
 				assert.GreaterOrEqual(t, got, left)
 				assert.LessOrEqual(t, got, 2*left)
+
 				time.Sleep(tt.hold)
 			})
 		})
@@ -237,6 +247,7 @@ func TestRetryAfter(t *testing.T) {
 		{"an outage is not contention", []time.Duration{time.Minute}, lock.ErrUnavailable, "1"},
 		{"rounded up", []time.Duration{4 * time.Second}, lock.ErrBusy, "3"},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -245,6 +256,7 @@ func TestRetryAfter(t *testing.T) {
 				for _, hold := range tt.holds {
 					send(t, g, func(http.ResponseWriter, *http.Request) { time.Sleep(hold) })
 				}
+
 				locks.err = fmt.Errorf("stub: %w", tt.err)
 				assert.Equal(t, tt.want, send(t, g, nothing).Header().Get("Retry-After"))
 			})

@@ -60,6 +60,7 @@ func ExampleWithFallback() {
 		lease, _ := lock.From(r.Context())
 		fmt.Println("runs, with a fence:", lease.Fence() > 0)
 	})
+
 	guard, err := middleware.NewGuard(locks, key, middleware.WithFallback(local), middleware.WithObserver(func(context.Context, lock.Event) {}))
 	if err != nil {
 		fmt.Println(err)
@@ -91,6 +92,7 @@ func ExampleWithFingerprint() {
 		}
 		return name, nil
 	}
+
 	fingerprint := func(r *http.Request, body []byte) (string, error) {
 		name, err := account(r)
 		if err != nil {
@@ -99,11 +101,13 @@ func ExampleWithFingerprint() {
 		rest, err := middleware.Fingerprint(r, body)
 		return name + " " + rest, err
 	}
+
 	locks := memlock.New()
 	sharer, err := join.For(locks)
 	if err != nil {
 		panic(err)
 	}
+
 	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithJoin(sharer), middleware.WithFingerprint(fingerprint))
 	report := guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		name, _ := account(r)

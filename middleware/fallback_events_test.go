@@ -47,12 +47,14 @@ func TestFallbackBeginsAndEndsOncePerOutage(t *testing.T) {
 			wg.Wait()
 		}
 		began := lock.FallbackBegan{Route: "POST /", Fallback: "memlock", Err: errOutage}
+
 		serve(5)
 		require.Empty(t, fallbackEvents(&seen))
 
 		primary.Fail(errOutage)
 		serve(10)
 		require.Equal(t, []lock.Event{began}, fallbackEvents(&seen))
+
 		for range 5 { // the primary flaps
 			time.Sleep(500 * time.Millisecond)
 			primary.Fail(nil)
@@ -67,6 +69,7 @@ func TestFallbackBeginsAndEndsOncePerOutage(t *testing.T) {
 		time.Sleep(time.Second - 1)
 		serve(10)
 		require.Len(t, fallbackEvents(&seen), 1)
+
 		time.Sleep(time.Nanosecond)
 		serve(10)
 		require.Equal(t, []lock.Event{began, lock.FallbackEnded{Route: "POST /", Fallback: "memlock", Requests: 20, After: 5500 * time.Millisecond}}, fallbackEvents(&seen))
@@ -96,10 +99,12 @@ func TestFallbackEndsWithAnyReplyOfThePrimary(t *testing.T) {
 			primary := &stub{err: errOutage}
 			g := newGuard(t, primary, middleware.WithFallback(memlock.New()), middleware.WithObserver(seen.Observe))
 			send(t, g, nothing)
+
 			primary.err = errors.New("not an answer")
 			time.Sleep(time.Minute)
 			send(t, g, nothing)
 			require.Len(t, fallbackEvents(&seen), 1)
+
 			primary.err = reply
 			send(t, g, nothing)
 			require.Len(t, fallbackEvents(&seen), 2)
@@ -138,6 +143,7 @@ func TestFallbackEventsStayPairedAfterALateAcquire(t *testing.T) {
 			send := func(path string) {
 				g.Serve(httptest.NewRecorder(), request(t, http.MethodPost, path), http.HandlerFunc(nothing))
 			}
+
 			held, err := mem.Acquire(t.Context(), "/late", lock.Options{})
 			require.NoError(t, err)
 			primary.Fail(errOutage)
@@ -147,6 +153,7 @@ func TestFallbackEventsStayPairedAfterALateAcquire(t *testing.T) {
 			if reported {
 				send("/other")
 			}
+
 			primary.Fail(nil)
 			time.Sleep(2 * time.Second)
 			send("/other") // the outage is over
@@ -182,6 +189,7 @@ func TestFallbackObserverIsCalledWithoutAMutex(t *testing.T) {
 				assert.Equal(t, http.StatusTooManyRequests, send(t, g, nothing).Code) // the key is held
 			}
 		}))
+
 		primary.Fail(errOutage)
 		send(t, g, nothing)
 		primary.Fail(nil)

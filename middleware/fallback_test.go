@@ -48,6 +48,7 @@ func TestMutualExclusionWhileThePrimaryFlaps(t *testing.T) {
 					assert.Greater(t, lease.Fence(), last)
 					last = lease.Fence()
 					mu.Unlock()
+
 					time.Sleep(rand.N[time.Duration](3) * 100 * time.Microsecond)
 					mu.Lock()
 					running--
@@ -55,6 +56,7 @@ func TestMutualExclusionWhileThePrimaryFlaps(t *testing.T) {
 					w.Header().Set("Content-Length", "0") // the response is complete even if the lease is lost
 					w.WriteHeader(http.StatusOK)
 				}
+
 				require.Equal(t, http.StatusOK, send(t, routes[0], handler).Code) // gives mem a first fence
 
 				var wg sync.WaitGroup
@@ -65,6 +67,7 @@ func TestMutualExclusionWhileThePrimaryFlaps(t *testing.T) {
 						}
 					})
 				}
+
 				// All times are multiples of one step, so that faults and requests often coincide.
 				stop, flapped := make(chan struct{}), make(chan struct{})
 				go func() {
@@ -76,6 +79,7 @@ func TestMutualExclusionWhileThePrimaryFlaps(t *testing.T) {
 							return
 						default:
 						}
+
 						primary.Fail(lock.ErrUnavailable)
 						if rand.IntN(2) == 0 {
 							primary.Forget()
@@ -84,6 +88,7 @@ func TestMutualExclusionWhileThePrimaryFlaps(t *testing.T) {
 						primary.Fail(nil)
 					}
 				}()
+
 				wg.Wait()
 				close(stop)
 				<-flapped
@@ -97,6 +102,7 @@ func TestMutualExclusionWhileThePrimaryFlaps(t *testing.T) {
 				for _, e := range guardtest.Of[lock.Denied](&seen) {
 					assert.Equal(t, "lost", e.Reason) // the fallback prevents every other denial
 				}
+
 				requireFree(t, mem)
 				assert.Zero(t, primary.Held())
 			})
@@ -109,6 +115,7 @@ func TestResponseForEachPrimaryAndFallbackResult(t *testing.T) {
 	full := &lock.BusyError{Err: lock.ErrQueueFull, Ahead: 1}
 	down := fmt.Errorf("stub: %w", lock.ErrUnavailable)
 	soon := &lock.UnavailableError{Err: down, After: 7 * time.Second}
+
 	tests := []struct {
 		name              string
 		primary, fallback error
@@ -133,12 +140,14 @@ func TestResponseForEachPrimaryAndFallbackResult(t *testing.T) {
 		{"outage, and the fallback is broken", down, errSecret, 503, middleware.Unavailable, false, "1"},
 		{"broken", errSecret, nil, 503, middleware.Unavailable, false, "1"},
 	}
+
 	for _, tt := range tests {
 		for _, wait := range []time.Duration{0, time.Second} {
 			t.Run(fmt.Sprint(tt.name, "/", wait), func(t *testing.T) {
 				var seen guardtest.Events
 				primary, fallback := &stub{err: tt.primary}, &stub{err: tt.fallback}
 				g := newGuard(t, primary, middleware.WithFallback(fallback), middleware.WithWait(wait), middleware.WithTTL(time.Minute), middleware.WithMaxQueue(7), middleware.WithObserver(seen.Observe))
+
 				ran := false
 				w := send(t, g, func(http.ResponseWriter, *http.Request) { ran = true })
 
@@ -157,6 +166,7 @@ func TestResponseForEachPrimaryAndFallbackResult(t *testing.T) {
 				} else {
 					assert.Equal(t, tt.underFallback, guardtest.Of[lock.Acquired](&seen)[0].Fallback)
 				}
+
 				assert.Equal(t, tt.primary == nil, primary.released != nil, "the primary's lease was released")
 				assert.Equal(t, tt.fallback == nil && (tt.primary == nil || tt.primary == down), fallback.released != nil)
 
@@ -181,6 +191,7 @@ func TestLeaseLostDuringTheFallbackWaitRejectsTheRequest(t *testing.T) {
 				held := hold(t, mem)
 				g := newGuard(t, &leaseSpy{primary, &ctx}, middleware.WithFallback(mem))
 				time.AfterFunc(time.Second, func() { synctest.Wait(); guardtest.Lose(ctx, cause) })
+
 				w := send(t, g, func(http.ResponseWriter, *http.Request) { t.Error("the handler ran") })
 				assert.Equal(t, status, w.Code)
 				requireFree(t, primary)
@@ -195,6 +206,7 @@ func TestKeyIsHeldInBothPrimaryAndFallback(t *testing.T) {
 	for _, opts := range [][]middleware.Option{nil, {middleware.WithMaxHold(time.Hour)}} {
 		primary, mem := guardtest.NewPrimary(time.Hour), memlock.New()
 		g := newGuard(t, primary, append(opts, middleware.WithFallback(mem))...)
+
 		var after context.Context
 		w := send(t, g, func(_ http.ResponseWriter, r *http.Request) {
 			lease, ok := lock.From(r.Context())
@@ -207,6 +219,7 @@ func TestKeyIsHeldInBothPrimaryAndFallback(t *testing.T) {
 			assert.ErrorIs(t, err, lock.ErrBusy)
 			after = r.Context()
 		})
+
 		require.Equal(t, http.StatusOK, w.Code)
 		assert.ErrorIs(t, context.Cause(after), lock.ErrReleased)
 		assert.Zero(t, primary.Held())
@@ -262,12 +275,14 @@ func TestFallbackSwitchWaitsForTheRunningHandler(t *testing.T) {
 		{"out of the outage", lock.ErrUnavailable, nil, []bool{true, false}},
 		{"over a whole outage", nil, nil, []bool{false, false}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var seen guardtest.Events
 				primary := guardtest.NewPrimary(0)
 				g := newGuard(t, primary, middleware.WithFallback(memlock.New()), middleware.WithObserver(seen.Observe))
+
 				primary.Fail(tt.first)
 				release := make(chan struct{})
 				go send(t, g, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(204); <-release })
@@ -286,6 +301,7 @@ func TestFallbackSwitchWaitsForTheRunningHandler(t *testing.T) {
 				synctest.Wait()
 				close(release)
 				assert.Equal(t, http.StatusOK, (<-second).Code)
+
 				var underFallback []bool
 				for _, e := range guardtest.Of[lock.Acquired](&seen) {
 					underFallback = append(underFallback, e.Fallback)
@@ -311,6 +327,7 @@ func TestPrimaryAndFallbackAreAlwaysReleased(t *testing.T) {
 		}, nil},
 		{"the observer panics", nothing, func(_ context.Context, e lock.Event) { panic(e) }},
 	}
+
 	for _, tt := range tests {
 		for _, down := range []error{nil, lock.ErrUnavailable} {
 			t.Run(fmt.Sprint(tt.name, "/", down), func(t *testing.T) {
@@ -320,6 +337,7 @@ func TestPrimaryAndFallbackAreAlwaysReleased(t *testing.T) {
 					tt.observe = func(context.Context, lock.Event) {}
 				}
 				g := newGuard(t, primary, middleware.WithFallback(mem), middleware.WithObserver(tt.observe))
+
 				done := make(chan struct{})
 				go func() {
 					defer close(done)
@@ -327,6 +345,7 @@ func TestPrimaryAndFallbackAreAlwaysReleased(t *testing.T) {
 					send(t, g, tt.h)
 				}()
 				<-done
+
 				requireFree(t, mem)
 				assert.Zero(t, primary.Held())
 			})
@@ -343,9 +362,11 @@ func TestFallbackIsReleasedWhileARecordIsPending(t *testing.T) {
 		locks, mem := sitetest.OpenLinkedLocks(t, link), memlock.New()
 		g := newGuard(t, locks, middleware.WithFallback(mem),
 			middleware.WithReplay(replay.New(locks, time.Minute)), middleware.WithObserver(new(guardtest.Events).Observe))
+
 		recorded := post(nil)
 		recorded.Header.Set("X-User-ID", "u1")
 		recorded.Header.Set("Idempotency-Key", "k")
+
 		resp := recordResponse(g, recorded, func(w http.ResponseWriter, _ *http.Request) {
 			link.Silence()
 			w.WriteHeader(http.StatusCreated)
@@ -362,6 +383,7 @@ func TestMaxHoldAppliesUnderTheFallback(t *testing.T) {
 			primary, mem := guardtest.NewPrimary(0), memlock.New()
 			primary.Fail(down)
 			g := newGuard(t, primary, middleware.WithFallback(mem), middleware.WithMaxHold(time.Minute), middleware.WithObserver(seen.Observe))
+
 			w := send(t, g, func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() })
 			assert.Equal(t, http.StatusGatewayTimeout, w.Code)
 			overran, acquired := guardtest.Of[lock.Overran](&seen), guardtest.Of[lock.Acquired](&seen)
@@ -377,12 +399,14 @@ func TestOpenFallbackAllowsConcurrencyOnlyDuringAnOutage(t *testing.T) {
 	primary := guardtest.NewPrimary(0)
 	primary.Fail(lock.ErrUnavailable)
 	g := newGuard(t, primary, middleware.WithFallback(lock.Open), middleware.WithWait(0), middleware.WithObserver(seen.Observe))
+
 	w := send(t, g, func(_ http.ResponseWriter, r *http.Request) {
 		lease, _ := lock.From(r.Context())
 		assert.Zero(t, lease.Fence())
 		assert.Equal(t, http.StatusOK, send(t, g, nothing).Code, "a concurrent request")
 	})
 	assert.Equal(t, http.StatusOK, w.Code)
+
 	primary.Fail(nil)
 	w = send(t, g, func(_ http.ResponseWriter, r *http.Request) {
 		lease, _ := lock.From(r.Context())

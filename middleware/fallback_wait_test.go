@@ -35,16 +35,19 @@ func TestPrimaryAndFallbackShareOneWaitLimit(t *testing.T) {
 						}
 						_ = inPrimary.Release(t.Context())
 					})
+
 					r := request(t, http.MethodPost, "/")
 					if body != "" {
 						r = httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body))
 						r.Header.Set("X-User-ID", "u1")
 					}
+
 					began := time.Now()
 					w := httptest.NewRecorder()
 					g.Serve(w, r, http.HandlerFunc(nothing))
 					assert.Equal(t, http.StatusTooManyRequests, w.Code)
 					assert.Equal(t, 5*time.Second, time.Since(began))
+
 					require.NoError(t, inMem.Release(t.Context()))
 					_ = inPrimary.Release(t.Context())
 				})
@@ -63,12 +66,14 @@ func TestClientLeavesWhileWaitingInTheFallback(t *testing.T) {
 			held := hold(t, mem)
 			g := newGuard(t, primary, middleware.WithFallback(&acquireSignal{mem, waits}), middleware.WithWait(time.Minute), middleware.WithObserver(seen.Observe))
 			srv := guarded(t, http1, g, func(http.ResponseWriter, *http.Request) { t.Error("the handler ran") })
+
 			ctx, disconnect := context.WithCancel(t.Context())
 			go func() { <-waits; disconnect() }()
 			require.ErrorIs(t, fetch(srv, sitetest.Context(ctx)).Err, context.Canceled)
 			guardtest.Await[lock.Abandoned](t, &seen)
 			assert.Len(t, seen.All(), 1)
 			assert.Zero(t, primary.Held())
+
 			require.NoError(t, held.Release(t.Context()))
 			requireFree(t, mem)
 		})
@@ -97,11 +102,13 @@ func TestInterruptReachesTheHandlerUnderEitherLease(t *testing.T) {
 		{"started during the outage", lock.ErrUnavailable, nil},
 		{"all during the outage", lock.ErrUnavailable, lock.ErrUnavailable},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			primary := guardtest.NewPrimary(0)
 			primary.Fail(tt.started)
 			g := newGuard(t, primary, middleware.WithFallback(memlock.New()))
+
 			w := send(t, g, func(_ http.ResponseWriter, r *http.Request) {
 				primary.Fail(tt.atInterrupt)
 				held, err := g.Interrupt(context.Background(), "u1")
@@ -111,23 +118,28 @@ func TestInterruptReachesTheHandlerUnderEitherLease(t *testing.T) {
 				assert.ErrorIs(t, context.Cause(r.Context()), lock.ErrInterrupted)
 			})
 			assert.Equal(t, http.StatusConflict, w.Code)
+
 			held, err := g.Interrupt(t.Context(), "u1")
 			assert.False(t, held)
 			assert.ErrorIs(t, err, tt.atInterrupt)
 		})
 	}
+
 	t.Run("the fallback is unavailable", func(t *testing.T) {
 		primary := guardtest.NewPrimary(0)
 		g := newGuard(t, primary, middleware.WithFallback(&stub{err: lock.ErrUnavailable}))
+
 		held, err := g.Interrupt(t.Context(), "u1")
 		assert.NoError(t, err)
 		assert.False(t, held)
+
 		lease := hold(t, primary) // by another process
 		held, err = g.Interrupt(t.Context(), "u1")
 		assert.NoError(t, err)
 		assert.True(t, held)
 		assert.ErrorIs(t, context.Cause(lease.Context()), lock.ErrInterrupted)
 	})
+
 	// Another process sends the interrupt to the primary. The primary's holder is waiting for a
 	// handler that started under the fallback.
 	t.Run("through a waiting request", func(t *testing.T) {
@@ -135,14 +147,17 @@ func TestInterruptReachesTheHandlerUnderEitherLease(t *testing.T) {
 			primary := guardtest.NewPrimary(0)
 			primary.Fail(lock.ErrUnavailable)
 			g := newGuard(t, primary, middleware.WithFallback(memlock.New()))
+
 			codes := make(chan int, 2)
 			go func() {
 				codes <- send(t, g, func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }).Code
 			}()
 			synctest.Wait()
+
 			primary.Fail(nil)
 			go func() { codes <- send(t, g, nothing).Code }()
 			synctest.Wait()
+
 			held, err := primary.Interrupt(t.Context(), "u1")
 			require.NoError(t, err)
 			assert.True(t, held)
@@ -184,6 +199,7 @@ func TestFallbackIsUsedOnlyIfTheGracePeriodOutlastsTheWait(t *testing.T) {
 			g := newGuard(t, gracePeriodLocker{memlock.New(), tt.left}, middleware.WithFallback(memlock.New()), middleware.WithWait(2*time.Second), middleware.WithObserver(seen.Observe))
 			r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(tt.body))
 			r.Header.Set("X-User-ID", "alice")
+
 			w := httptest.NewRecorder()
 			require.True(t, g.Serve(w, r, http.HandlerFunc(nothing)))
 			require.Equal(t, tt.fallback, guardtest.Of[lock.Acquired](&seen)[0].Fallback)

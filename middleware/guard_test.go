@@ -38,6 +38,7 @@ func TestRequestsWithOneKeyAreSerialized(t *testing.T) {
 			running.Add(-1)
 			served.Add(1)
 		})
+
 		var wg sync.WaitGroup
 		for range 30 {
 			wg.Go(func() { assert.NoError(t, fetch(srv).Err) })
@@ -68,12 +69,14 @@ func TestSkip(t *testing.T) {
 		{http.MethodGet, nil, false},
 		{http.MethodPost, []middleware.Option{reads}, false},
 	}
+
 	for _, tt := range tests {
 		g, err := middleware.NewGuard(&stub{err: lock.ErrBusy}, func(*http.Request) (string, error) {
 			assert.False(t, tt.ran, "%s: the key was derived", tt.method)
 			return "k", nil
 		}, tt.opts...)
 		require.NoError(t, err)
+
 		w, ran := httptest.NewRecorder(), false
 		got := g.Serve(w, httptest.NewRequest(tt.method, "/", nil), http.HandlerFunc(func(given http.ResponseWriter, _ *http.Request) {
 			ran = true
@@ -103,6 +106,7 @@ func TestHandlerGetsItsLeaseFromTheContext(t *testing.T) {
 				require.NoError(t, r.Context().Err())
 				after = r.Context()
 			}))
+
 			r := request(t, http.MethodPost, "/")
 			h.ServeHTTP(httptest.NewRecorder(), r.WithContext(context.WithValue(r.Context(), outer{}, "kept")))
 			require.ErrorIs(t, context.Cause(after), lock.ErrReleased)
@@ -114,6 +118,7 @@ func TestKeyFuncLeavesTheBodyReadableAndTheRequestUnchanged(t *testing.T) {
 	const text = `{"user":"u1"}`
 	g, err := middleware.NewGuard(memlock.New(), keyfuncs.JSON("user"))
 	require.NoError(t, err)
+
 	inner := httplock.Wrap(g)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(w, r.Body)
 	}))
@@ -122,6 +127,7 @@ func TestKeyFuncLeavesTheBodyReadableAndTheRequestUnchanged(t *testing.T) {
 		inner.ServeHTTP(w, r)
 		assert.Same(t, own, r.Body)
 	}))
+
 	assert.Equal(t, text, mustFetch(t, srv, sitetest.Body(text)).Text)
 }
 
@@ -167,6 +173,7 @@ func TestContextEndsWhileWaiting(t *testing.T) {
 			return ctx, cancel
 		}, 499, lock.Abandoned{Key: "u1"}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			locks := memlock.New()
@@ -176,6 +183,7 @@ func TestContextEndsWhileWaiting(t *testing.T) {
 			g := newGuard(t, locks, middleware.WithWait(time.Minute), middleware.WithObserver(seen.Observe))
 			ctx, cancel := tt.parent(t.Context())
 			defer cancel()
+
 			w := httptest.NewRecorder()
 			ran := g.Serve(w, request(t, http.MethodPost, "/").WithContext(ctx), http.HandlerFunc(nothing))
 			assert.False(t, ran)
@@ -257,6 +265,7 @@ func TestServerCancellationRejectsAWaitingRequest(t *testing.T) {
 		srv := httptest.NewUnstartedServer(wrap(newGuard(t, locks, middleware.WithWait(time.Minute), middleware.WithObserver(seen.Observe)), nothing))
 		srv.Config.BaseContext = func(net.Listener) context.Context { return base }
 		bubble.StartServer(t, srv)
+
 		held := hold(t, locks)
 		time.AfterFunc(50*time.Millisecond, func() { end(closing) })
 		resp := mustFetch(t, srv)
@@ -281,6 +290,7 @@ func TestFullResponseMemoryRejectsOnlyNewRequests(t *testing.T) {
 			handler.ServeHTTP(w, r)
 			return w
 		}
+
 		large := sitetest.Noise(2 << 20)
 		guard := httplock.New(memlock.New(), keyfuncs.Header("User"), feature,
 			middleware.WithResponseMemory(1<<20), middleware.WithObserver(events.Observe))

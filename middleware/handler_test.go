@@ -27,6 +27,7 @@ func TestOuterMiddlewareSeesTheHandlersFormAndPattern(t *testing.T) {
 			mux.HandleFunc("POST /path", func(_ http.ResponseWriter, r *http.Request) { assert.NoError(t, r.ParseForm()) })
 			r := post(strings.NewReader("amount=5"))
 			r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+
 			newGuard(t, memlock.New(), opts...).Serve(httptest.NewRecorder(), r, mux)
 			assert.Equal(t, url.Values{"amount": {"5"}}, r.PostForm)
 			assert.Equal(t, url.Values{"amount": {"5"}}, r.Form)
@@ -49,6 +50,7 @@ func TestOuterMiddlewareSeesOnlyTheHandlersChangesToTheHeader(t *testing.T) {
 			want := r.Header.Clone()
 			want.Set("X-Tenant", "t")
 			r.Header.Set("Authorization", "secret")
+
 			recordResponse(newGuard(t, memlock.New(), opts...), r, func(_ http.ResponseWriter, r *http.Request) {
 				r.Header.Set("X-Tenant", "t")
 				r.Header.Del("Authorization")

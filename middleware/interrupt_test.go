@@ -42,11 +42,13 @@ type stoppable struct {
 func (h *stoppable) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	assert.EqualValues(h.t, 1, h.running.Add(1), "concurrent handlers")
 	defer h.running.Add(-1)
+
 	body, _ := io.ReadAll(r.Body)
 	if r.Header.Get("X-Writes") != "" {
 		_, _ = w.Write(body)
 		_ = http.NewResponseController(w).Flush()
 	}
+
 	select {
 	case h.began <- string(body):
 	case <-h.over:
@@ -133,10 +135,12 @@ func sendTo(ctx context.Context, pod *httptest.Server, body string, writes bool)
 	go func() {
 		ctx, cancel := context.WithTimeout(ctx, 4*stopsWithin)
 		defer cancel()
+
 		changes := []sitetest.Change{sitetest.Context(ctx), sitetest.Set("X-User-ID", "u1"), sitetest.Body(body)}
 		if writes {
 			changes = append(changes, sitetest.Set("X-Writes", "yes"))
 		}
+
 		resp := sitetest.Post(pod.Client(), pod.URL, changes...)
 		if resp.Response == nil {
 			result <- outcome{err: resp.Err}
@@ -152,12 +156,14 @@ func sendTo(ctx context.Context, pod *httptest.Server, body string, writes bool)
 func TestEachRequestInterruptsThePreviousOne(t *testing.T) {
 	h := newStoppable(t)
 	pods := h.servers(realRedis(t), 3, h, stopsWithin)
+
 	var before <-chan outcome
 	for i := range testkit.Size(100, 1000) {
 		body := fmt.Sprint("message ", i)
 		writes := i%2 == 0
 		now := sendTo(t.Context(), pods[rand.N(len(pods))], body, writes)
 		h.awaitStart(body)
+
 		if before != nil {
 			got := <-before
 			if writes { // the previous request wrote nothing
@@ -168,6 +174,7 @@ func TestEachRequestInterruptsThePreviousOne(t *testing.T) {
 		}
 		before = now
 	}
+
 	h.end()
 	require.True(t, (<-before).survived())
 }
@@ -180,12 +187,15 @@ func TestNewRequestIsRejectedIfTheHandlerIgnoresTheInterrupt(t *testing.T) {
 			h.ServeHTTP(w, r.WithContext(context.WithoutCancel(r.Context())))
 		})
 		pods := h.servers(redisInBubble(t), 2, stubborn, grace)
+
 		first := sendTo(t.Context(), pods[0], "first", false)
 		h.awaitStart("first")
+
 		start := time.Now()
 		got := <-sendTo(t.Context(), pods[1], "second", false)
 		assert.Equal(t, http.StatusTooManyRequests, got.status)
 		assert.Equal(t, grace, time.Since(start))
+
 		h.end()
 		<-first
 	})
@@ -204,8 +214,10 @@ func TestEqualRequestsDoNotInterruptEachOther(t *testing.T) {
 				g, err := middleware.NewGuard(l, user, middleware.WithInterrupt(stopsWithin), middleware.WithWait(stopsWithin))
 				require.NoError(t, err)
 				pod := h.server(g, h)
+
 				first := sendTo(t.Context(), pod, "hello", false)
 				h.awaitStart("hello")
+
 				equal := sendTo(t.Context(), pod, "hello", false)
 				select {
 				case <-equal:
@@ -214,6 +226,7 @@ func TestEqualRequestsDoNotInterruptEachOther(t *testing.T) {
 					require.FailNow(t, "two handlers are running", started)
 				case <-time.After(300 * time.Millisecond):
 				}
+
 				another := sendTo(t.Context(), pod, "other", false)
 				require.Equal(t, http.StatusConflict, (<-first).status)
 				require.Eventually(t, func() bool { // the equal request can start first, and is then interrupted too
@@ -225,6 +238,7 @@ func TestEqualRequestsDoNotInterruptEachOther(t *testing.T) {
 					}
 				}, stopsWithin, time.Millisecond)
 				require.Contains(t, []int{http.StatusConflict, 0}, statusNow(equal))
+
 				h.end()
 				require.True(t, (<-another).survived())
 			})
@@ -261,15 +275,19 @@ func TestOnlyTheNewestInterruptingRequestRuns(t *testing.T) {
 	stops := make(chan struct{})
 	slow := h.until(stops)
 	pods := h.servers(realRedis(t), 3, slow, stopsWithin)
+
 	first := sendTo(t.Context(), pods[0], "0", false)
 	h.awaitStart("0")
 	second := sendTo(t.Context(), pods[1], "1", false)
 	require.Eventually(t, func() bool { return h.running.Load() == 0 }, stopsWithin, time.Millisecond) // the first handler was interrupted
+
 	third := sendTo(t.Context(), pods[2], "2", false)
 	require.Equal(t, http.StatusConflict, (<-second).status)
+
 	close(stops)
 	require.Equal(t, http.StatusConflict, (<-first).status)
 	h.awaitStart("2")
+
 	h.end()
 	require.True(t, (<-third).survived())
 }
@@ -289,9 +307,11 @@ func TestNewestRequestRunsWhenSomeRequestsAreEqual(t *testing.T) {
 					server := redistest.Start(t)
 					l, awaitQueued = sitetest.OpenLocks(t, server), watchQueue(t, server)
 				}
+
 				g, err := middleware.NewGuard(l, user, middleware.WithInterrupt(stopsWithin), middleware.WithWait(stopsWithin))
 				require.NoError(t, err)
 				pod := h.server(g, slow)
+
 				var result [3]<-chan outcome
 				for i, body := range bodies {
 					result[i] = sendTo(t.Context(), pod, body, false)
@@ -302,10 +322,12 @@ func TestNewestRequestRunsWhenSomeRequestsAreEqual(t *testing.T) {
 					}
 				}
 				require.Eventually(t, func() bool { return h.running.Load() == 0 }, stopsWithin, time.Millisecond, "the first handler must have been interrupted")
+
 				close(stops)
 				require.Equal(t, http.StatusConflict, (<-result[0]).status)
 				require.Equal(t, http.StatusConflict, (<-result[1]).status)
 				h.awaitStart(bodies[2])
+
 				h.end()
 				require.True(t, (<-result[2]).survived())
 			})

@@ -80,12 +80,14 @@ func TestWhichRequestsMayShare(t *testing.T) {
 		r.Method = m
 		return r
 	}
+
 	unknown := func(text string) *http.Request { return post(io.MultiReader(strings.NewReader(text))) }
 	truncated := post(io.MultiReader(strings.NewReader("text"), failingReader{}))
 	truncated.ContentLength = 10
 	text := func() *http.Request { return post(strings.NewReader("text")) }
 	interrupts := middleware.WithInterrupt(time.Second)
 	small := middleware.WithMaxBody(4)
+
 	tests := []struct {
 		name   string
 		r      *http.Request
@@ -114,6 +116,7 @@ func TestWhichRequestsMayShare(t *testing.T) {
 		{"If-Match with a body, WithInterrupt", with(text(), "If-Match", "x"), interrupts, false},
 		{"unknown length, WithInterrupt", unknown("text"), interrupts, false},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			want := ""
@@ -123,6 +126,7 @@ func TestWhichRequestsMayShare(t *testing.T) {
 			if tt.name == "too large" {
 				want = "text!"
 			}
+
 			var s scriptedSharer
 			w := serveShared(t, &s, tt.r, tt.opt)
 			assert.Equal(t, want, w.Body.String())
@@ -160,6 +164,7 @@ func TestFollowerResponseForEachSharerResult(t *testing.T) {
 		{"the wait has ended and the key is free", []error{middleware.ErrNotStarted}, http.StatusOK, "text", "queued", 0},
 		{"the Sharer has failed", []error{errors.New("internal")}, http.StatusInternalServerError, `"reason":"failed"`, "", 0},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			var seen guardtest.Events
@@ -171,6 +176,7 @@ func TestFollowerResponseForEachSharerResult(t *testing.T) {
 			assert.Len(t, guardtest.Of[lock.Joined](&seen), tt.joined)
 		})
 	}
+
 	t.Run("aborted", func(t *testing.T) {
 		var seen guardtest.Events
 		require.PanicsWithValue(t, http.ErrAbortHandler, func() {
@@ -178,6 +184,7 @@ func TestFollowerResponseForEachSharerResult(t *testing.T) {
 		})
 		require.Equal(t, middleware.ErrBrokenOff, guardtest.Of[lock.Joined](&seen)[0].Err)
 	})
+
 	t.Run("its client has left", func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
@@ -185,6 +192,7 @@ func TestFollowerResponseForEachSharerResult(t *testing.T) {
 		serveShared(t, &scriptedSharer{results: []error{context.Canceled}}, post(nil).WithContext(ctx), middleware.WithObserver(seen.Observe))
 		require.Empty(t, guardtest.Of[lock.Denied](&seen))
 		require.Len(t, guardtest.Of[lock.Abandoned](&seen), 1)
+
 		require.Panics(t, func() { // this ResponseWriter can only be aborted with a panic
 			serveShared(t, &scriptedSharer{results: []error{middleware.ErrBrokenOff}}, post(nil).WithContext(ctx), middleware.WithObserver(seen.Observe))
 		})
@@ -204,10 +212,12 @@ func TestRoleHeader(t *testing.T) {
 		{"without WithJoin", nil, []string{"", "", ""}},
 		{"not shared", []middleware.Option{withJoin, middleware.WithMaxBody(0)}, []string{"leader", "queued", "queued"}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				g := newGuard(t, memlock.New(), append(tt.opts, middleware.WithWait(time.Minute))...)
+
 				roles := make([]string, 3)
 				var all sync.WaitGroup
 				for i, body := range []string{"a", "a", "b"} {
@@ -223,12 +233,14 @@ func TestRoleHeader(t *testing.T) {
 			})
 		})
 	}
+
 	t.Run("denied", func(t *testing.T) {
 		for _, results := range [][]error{nil, {middleware.ErrRunFailed}} {
 			locks := memlock.New()
 			_, err := locks.Acquire(t.Context(), "u", lock.Options{})
 			require.NoError(t, err)
 			g := newGuard(t, locks, middleware.WithJoin(&scriptedSharer{results: results}), middleware.WithWait(0))
+
 			w := httptest.NewRecorder()
 			require.False(t, g.Serve(w, post(nil), http.NotFoundHandler()))
 			require.GreaterOrEqual(t, w.Code, 400)
@@ -244,6 +256,7 @@ func TestNestedGuardsShareOnce(t *testing.T) {
 	in := newGuard(t, locks, middleware.WithJoin(&inner))
 	other, err := middleware.NewGuard(locks, keyfuncs.Path, middleware.WithJoin(&inner))
 	require.NoError(t, err)
+
 	for _, in := range []*middleware.Guard{in, other} {
 		w := httptest.NewRecorder()
 		w.Header().Set(middleware.RoleHeader, "")
@@ -271,6 +284,7 @@ func checkFollowerWaits(t *testing.T) {
 	require.NoError(t, err)
 	s := join.New(nil)
 	g := newGuard(t, locks, middleware.WithJoin(s), middleware.WithWait(10*time.Second))
+
 	took := make(chan time.Duration, 3)
 	var all sync.WaitGroup
 	for i := range 3 {
@@ -284,6 +298,7 @@ func checkFollowerWaits(t *testing.T) {
 		})
 	}
 	all.Wait()
+
 	for range 3 {
 		require.Equal(t, 10*time.Second, <-took)
 	}
@@ -299,6 +314,7 @@ func TestCallersOfResumeShareNoResponse(t *testing.T) {
 			time.Sleep(time.Second)
 			fmt.Fprint(w, r.Context().Value(userKey{}))
 		}))
+
 		for _, name := range []string{"ann", "bob"} {
 			go func() {
 				assert.Equal(t, name, postKeyed(context.WithValue(t.Context(), userKey{}, name), h, "k").Body.String())

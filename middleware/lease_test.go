@@ -39,12 +39,14 @@ func TestKeyIsReleasedHoweverTheHandlerEnds(t *testing.T) {
 			_ = lease.Release(r.Context())
 		}},
 	}
+
 	for _, tt := range tests {
 		for _, hold := range []time.Duration{0, time.Hour} {
 			t.Run(fmt.Sprint(tt.name, "/", hold), func(t *testing.T) {
 				var seen guardtest.Events
 				locks := memlock.New()
 				g := newGuard(t, locks, middleware.WithMaxHold(hold), middleware.WithObserver(seen.Observe))
+
 				done := make(chan struct{})
 				go func() {
 					defer close(done)
@@ -52,6 +54,7 @@ func TestKeyIsReleasedHoweverTheHandlerEnds(t *testing.T) {
 					g.Serve(httptest.NewRecorder(), request(t, http.MethodPost, "/"), tt.h)
 				}()
 				<-done
+
 				requireFree(t, locks)
 				guardtest.Await[lock.Released](t, &seen)
 			})
@@ -93,6 +96,7 @@ func TestDisconnectReleasesTheKey(t *testing.T) {
 					_ = http.NewResponseController(w).Flush()
 				}
 			})
+
 			ctx, disconnect := context.WithCancel(t.Context())
 			go func() { <-started; disconnect() }()
 			require.ErrorIs(t, fetch(srv, sitetest.Context(ctx)).Err, context.Canceled)
@@ -121,6 +125,7 @@ func TestHijackedConnectionOutlivesTheLease(t *testing.T) {
 			var seen guardtest.Events
 			locks := guardtest.NewLosable()
 			g := newGuard(t, locks, middleware.WithObserver(seen.Observe))
+
 			served := make(chan struct{})
 			srv := guarded(t, tt.p, g, func(w http.ResponseWriter, r *http.Request) {
 				conn, rw, err := http.NewResponseController(w).Hijack()
@@ -130,27 +135,32 @@ func TestHijackedConnectionOutlivesTheLease(t *testing.T) {
 				if tt.lost {
 					guardtest.Lose(r.Context(), lock.ErrStolen)
 				}
+
 				go func() {
 					defer close(served)
 					defer conn.Close()
 					guardtest.Await[lock.Released](t, &seen)
 					fmt.Fprint(rw, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n")
 					_ = rw.Flush()
+
 					line, err := rw.ReadString('\n')
 					assert.NoError(t, err)
 					fmt.Fprint(rw, line)
 					assert.NoError(t, rw.Flush())
 				}()
 			})
+
 			conn := sendRaw(t, srv, "HTTP/1.1", "Connection: Upgrade\r\nUpgrade: echo\r\n\r\n")
 			br := bufio.NewReader(conn)
 			resp, err := http.ReadResponse(br, nil)
 			require.NoError(t, err)
 			require.Equal(t, http.StatusSwitchingProtocols, resp.StatusCode)
+
 			fmt.Fprint(conn, "hello\n")
 			echo, err := io.ReadAll(br)
 			require.NoError(t, err)
 			assert.Equal(t, "hello\n", string(echo))
+
 			<-served
 			requireFree(t, locks)
 			assert.Len(t, seen.All(), 2)
@@ -225,6 +235,7 @@ func TestOverranIsSentAtMostOnceAndBeforeReleased(t *testing.T) {
 		}, false},
 		{"panics in time", func(http.ResponseWriter, *http.Request) { panic("early") }, false},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -238,6 +249,7 @@ func TestOverranIsSentAtMostOnceAndBeforeReleased(t *testing.T) {
 					seen.Observe(ctx, e)
 				}
 				g := newGuard(t, locks, middleware.WithMaxHold(time.Minute), middleware.WithObserver(slow))
+
 				done := make(chan struct{})
 				go func() {
 					defer close(done)
@@ -249,6 +261,7 @@ func TestOverranIsSentAtMostOnceAndBeforeReleased(t *testing.T) {
 				<-done
 				time.Sleep(time.Hour) // gives late events time to arrive
 				synctest.Wait()
+
 				var order []string
 				for _, e := range seen.All() {
 					switch e.(type) {
@@ -291,18 +304,22 @@ func TestMaxHoldAbortsAStream(t *testing.T) {
 					<-arrived
 					<-r.Context().Done()
 				})
+
 				resp, err := srv.Client().Do(request(t, http.MethodPost, srv.URL))
 				require.NoError(t, err)
 				defer resp.Body.Close()
 				require.Equal(t, http.StatusOK, resp.StatusCode)
+
 				body := bufio.NewReader(resp.Body)
 				line, err := body.ReadString('\n')
 				require.NoError(t, err)
 				require.Equal(t, "token\n", line)
+
 				close(arrived)
 				rest, err := io.ReadAll(body)
 				require.Error(t, err)
 				require.Empty(t, rest)
+
 				require.Equal(t, "max_hold", guardtest.Await[lock.Denied](t, &seen).Reason)
 				require.Len(t, guardtest.Of[lock.Overran](&seen), 1)
 				requireFree(t, mem)

@@ -93,6 +93,7 @@ func TestRejectedSubrequestDoesNotPreventTheRecord(t *testing.T) {
 		notify.ServeHTTP(notified, r)
 		assert.Equal(t, deniedBody, notified.Body.String())
 	})
+
 	held := hold(t, locks)
 	for range 2 {
 		assert.Equal(t, "1", postKeyed(t.Context(), h, "k").Body.String())

@@ -47,6 +47,7 @@ func TestNestedGuards(t *testing.T) {
 	}
 	u1, other := keyfuncs.Const("u1"), keyfuncs.Const("other")
 	twice, listTwice := guard(a, u1), guard(list, u1)
+
 	tests := []struct {
 		name   string
 		guards []*middleware.Guard
@@ -66,6 +67,7 @@ func TestNestedGuards(t *testing.T) {
 		{"fallbacks", []*middleware.Guard{guard(a, u1, middleware.WithFallback(b)), guard(a, u1, middleware.WithFallback(b))}, 200},
 		{"MaxHold", []*middleware.Guard{guard(a, u1, middleware.WithMaxHold(time.Hour)), guard(a, u1, middleware.WithMaxHold(time.Hour))}, 200},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			w := httptest.NewRecorder()
@@ -106,6 +108,7 @@ func TestNestedGuardReportsNoLease(t *testing.T) {
 		require.NoError(t, err)
 		inner, err := middleware.NewGuard(locks, key, middleware.WithObserver(inside.Observe), middleware.WithWait(0))
 		require.NoError(t, err)
+
 		const text = `{"user":"u1"}`
 		w := httptest.NewRecorder()
 		nest(func(_ http.ResponseWriter, r *http.Request) {
@@ -116,6 +119,7 @@ func TestNestedGuardReportsNoLease(t *testing.T) {
 			assert.Equal(t, text, string(body))
 			time.Sleep(time.Minute)
 		}, outer, inner).ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(text)))
+
 		require.Equal(t, http.StatusOK, w.Code)
 		require.Equal(t, "guard/nested_guard", inside.Problems(), "WithWait has no effect")
 		require.Len(t, inside.All(), 2, "no event besides that warning and its count")
@@ -142,6 +146,7 @@ func TestNestedMaxHold(t *testing.T) {
 		{"the outer limit is shorter", time.Minute, time.Hour, true, false},
 		{"only the outer has one", time.Minute, 0, true, false},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -149,6 +154,7 @@ func TestNestedMaxHold(t *testing.T) {
 				locks := memlock.New()
 				outer := newGuard(t, locks, middleware.WithMaxHold(tt.outer), middleware.WithObserver(outside.Observe))
 				inner := newGuard(t, locks, middleware.WithMaxHold(tt.inner), middleware.WithObserver(inside.Observe))
+
 				began := time.Now()
 				w := httptest.NewRecorder()
 				nest(func(_ http.ResponseWriter, r *http.Request) {
@@ -158,6 +164,7 @@ func TestNestedMaxHold(t *testing.T) {
 				}, outer, inner).ServeHTTP(w, request(t, http.MethodPost, "/"))
 				assert.Equal(t, http.StatusGatewayTimeout, w.Code)
 				assert.Equal(t, time.Minute, time.Since(began))
+
 				for seen, reports := range map[*guardtest.Events]bool{&outside: tt.outerReports, &inside: tt.innerReports} {
 					want := 0
 					if reports {
@@ -187,6 +194,7 @@ func TestNestedGuardsReportALeaseLossOnce(t *testing.T) {
 					}
 					guardtest.Lose(r.Context(), lock.ErrExpired)
 				}, newGuard(t, locks, opt), newGuard(t, locks, opt)))
+
 				resp := fetch(srv)
 				if half {
 					require.Error(t, resp.Err)
@@ -205,6 +213,7 @@ func TestInnerGuardAcquiresAfterTheOuterLeaseEnds(t *testing.T) {
 	locks := guardtest.NewLosable()
 	inner := newGuard(t, locks, middleware.WithWait(0))
 	var later context.Context
+
 	w := send(t, newGuard(t, locks), func(w http.ResponseWriter, r *http.Request) {
 		later = context.WithoutCancel(r.Context())
 		guardtest.Lose(r.Context(), lock.ErrExpired)
@@ -219,6 +228,7 @@ func TestInnerGuardAcquiresAfterTheOuterLeaseEnds(t *testing.T) {
 	w = httptest.NewRecorder()
 	assert.False(t, inner.Serve(w, request(t, http.MethodPost, "/").WithContext(later), http.HandlerFunc(nothing)))
 	assert.Equal(t, http.StatusTooManyRequests, w.Code)
+
 	require.NoError(t, held.Release(t.Context()))
 	w = httptest.NewRecorder()
 	assert.True(t, inner.Serve(w, request(t, http.MethodPost, "/").WithContext(later), http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -244,6 +254,7 @@ func TestCallToTheSameServiceNeedsWithSkip(t *testing.T) {
 	}))
 	mux := http.NewServeMux()
 	srv := serve(t, http1, mux)
+
 	call := func(r *http.Request, path, marker string) int {
 		resp := fetch(srv, sitetest.Context(r.Context()), sitetest.Path(path), sitetest.Set("X-Internal", marker))
 		if !assert.NoError(t, resp.Err) {
@@ -251,9 +262,11 @@ func TestCallToTheSameServiceNeedsWithSkip(t *testing.T) {
 		}
 		return resp.StatusCode
 	}
+
 	mux.Handle("POST /inner", wrap(g, nothing))
 	mux.Handle("POST /outer", wrap(g, func(w http.ResponseWriter, r *http.Request) { w.WriteHeader(call(r, "/inner", "")) }))
 	mux.Handle("POST /marked", wrap(g, func(w http.ResponseWriter, r *http.Request) { w.WriteHeader(call(r, "/inner", secret)) }))
+
 	assert.Equal(t, http.StatusTooManyRequests, call(request(t, http.MethodPost, "/"), "/outer", ""))
 	assert.Equal(t, http.StatusOK, call(request(t, http.MethodPost, "/"), "/marked", ""))
 }
@@ -273,6 +286,7 @@ func TestInnerGuardOnTheSameKeyReplays(t *testing.T) {
 		}
 		fmt.Fprint(w, "run ", runs)
 	})))
+
 	require.Equal(t, "run 1", postKeyed(t.Context(), h, "k").Body.String())
 	require.Equal(t, "run 1", postKeyed(t.Context(), h, "k").Body.String())
 	require.Empty(t, seen.Problems())
@@ -289,10 +303,12 @@ func TestOuterGuardOnTheSameKeyCausesWarnings(t *testing.T) {
 	g, err := middleware.NewGuard(locks, keyfuncs.Path,
 		middleware.WithJoin(join.New(nil)), middleware.WithInterrupt(time.Second), middleware.WithObserver(seen.Observe))
 	require.NoError(t, err)
+
 	for range 2 {
 		postKeyed(t.Context(), outer(httplock.Wrap(g)(http.NotFoundHandler())), "k")
 	}
 	postKeyed(t.Context(), outer(http.HandlerFunc(g.Stop)), "k")
+
 	warnings := guardtest.Of[lock.Degraded](&seen)
 	require.Len(t, warnings, 2)
 	require.ErrorContains(t, warnings[0].Err, "WithJoin, WithInterrupt")
@@ -324,6 +340,7 @@ func TestNestedGuardsChargeOnce(t *testing.T) {
 	h := wrap(newGuard(t, locks, budget), nothing)
 	h = wrap(newGuard(t, locks, budget), h.ServeHTTP)
 	h = wrap(newGuard(t, locks), h.ServeHTTP)
+
 	for _, status := range []int{http.StatusOK, http.StatusTooManyRequests} {
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, post(nil))

@@ -57,6 +57,7 @@ func TestNewGuardRejectsInvalidArguments(t *testing.T) {
 		{"grace without a unit", memlock.New(), user, middleware.WithInterrupt(time.Microsecond), "WithInterrupt"},
 		{"nil observer", memlock.New(), user, middleware.WithObserver(nil), "WithObserver: the observer is nil"},
 	}
+
 	var everything []middleware.Option
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -91,6 +92,7 @@ func TestOptionsReachTheLocker(t *testing.T) {
 		{"queue", []middleware.Option{middleware.WithMaxQueue(7)}, lock.Options{Wait: middleware.DefaultWait, MaxQueue: 7}},
 		{"the last wins", []middleware.Option{middleware.WithWait(time.Second), middleware.WithWait(time.Minute)}, lock.Options{Wait: time.Minute}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			locks := &stub{}
@@ -106,11 +108,13 @@ func TestMismatchedSetUpsWarn(t *testing.T) {
 	mutexes, err := redsynclock.New(server.Client())
 	require.NoError(t, err)
 	defer mutexes.Close()
+
 	problems := func(locks lock.Locker, opts ...middleware.Option) string {
 		var seen guardtest.Events
 		httplock.New(locks, keyfuncs.Path, append(opts, middleware.WithObserver(seen.Observe))...)
 		return seen.Problems()
 	}
+
 	assert.Equal(t, "replay/local_store", problems(mutexes, middleware.WithReplay(replay.New(nil, time.Hour))))
 	assert.Equal(t, "resume/local_store", problems(mutexes, middleware.WithResume(resume.New(nil), keyfuncs.Path)))
 	assert.Equal(t, "quota/local_store", problems(store, withLimit()))

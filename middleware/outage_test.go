@@ -33,6 +33,7 @@ func TestOutageWait(t *testing.T) {
 				}
 				g, err := middleware.NewGuard(locks, keyfuncs.Path, opts...)
 				require.NoError(t, err)
+
 				expect := func(status int, after time.Duration, why string) {
 					t.Helper()
 					w, start := httptest.NewRecorder(), time.Now()
@@ -47,13 +48,16 @@ func TestOutageWait(t *testing.T) {
 
 				stall()
 				expect(http.StatusOK, 2*time.Second, "a short stall")
+
 				locks.Fail(lock.ErrUnavailable)
 				expect(afterLimit, limit, "the start of a long outage")
 				time.Sleep(time.Second)
 				expect(afterLimit, 0, "an outage that has lasted longer than the limit")
+
 				time.Sleep(time.Hour)
 				stall()
 				expect(http.StatusOK, 2*time.Second, "a stall after a recovery that no request has seen")
+
 				locks.Fail(&lock.UnavailableError{Err: lock.ErrUnavailable, After: time.Minute})
 				expect(afterLimit, 0, "an outage that is known to be long")
 			})
@@ -99,6 +103,7 @@ func TestOutageWaitBoundsTheWaitingRequests(t *testing.T) {
 		locks := guardtest.NewPrimary(0)
 		g, err := middleware.NewGuard(locks, keyfuncs.Path, middleware.WithOutageWait(10*time.Millisecond))
 		require.NoError(t, err)
+
 		locks.Fail(lock.ErrUnavailable)
 		r, ended := httptest.NewRequest(http.MethodPost, "/", nil), make(chan bool, bound+extra)
 		for range bound + extra {

@@ -51,6 +51,7 @@ func (text overloadHook) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
 
 func TestOverloadSelectsNoFallback(t *testing.T) {
 	t.Parallel()
+
 	for _, keySuffix := range []string{"}:lock", "}:slots", "}:quota", "}:replay"} {
 		t.Run(keySuffix[2:], func(t *testing.T) {
 			var events guardtest.Events
@@ -60,6 +61,7 @@ func TestOverloadSelectsNoFallback(t *testing.T) {
 			locks, err := redislock.New(client, redislock.WithObserver(events.Observe))
 			require.NoError(t, err)
 			defer locks.Close()
+
 			pool, err := slots.New(locks, slots.Config{Name: "model", Size: 1})
 			require.NoError(t, err)
 			user := keyfuncs.Const("user")

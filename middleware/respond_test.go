@@ -25,6 +25,7 @@ func TestStopBeforeTheFirstWriteSendsADenial(t *testing.T) {
 	}
 	maxHold := middleware.WithMaxHold(20 * time.Millisecond)
 	waits := func(r *http.Request) { <-r.Context().Done() }
+
 	tests := []struct {
 		name   string
 		opts   []middleware.Option
@@ -39,6 +40,7 @@ func TestStopBeforeTheFirstWriteSendsADenial(t *testing.T) {
 		{"interrupted", nil, lost(lock.ErrInterrupted), 409, middleware.Interrupted, "1", "false"},
 		{"held for too long", []middleware.Option{maxHold}, waits, 504, middleware.MaxHold, "", ""},
 	}
+
 	for _, tt := range tests {
 		for _, p := range protocols {
 			t.Run(tt.name+"/"+p.name, func(t *testing.T) {
@@ -58,6 +60,7 @@ func TestStopBeforeTheFirstWriteSendsADenial(t *testing.T) {
 					n, _ := io.Copy(w, failingReader{})
 					assert.Zero(t, n)
 				})
+
 				resp := mustFetch(t, srv)
 				assert.Equal(t, tt.status, resp.StatusCode)
 				assert.Contains(t, resp.Text, fmt.Sprintf(`"reason":%q`, tt.reason))
@@ -111,6 +114,7 @@ func TestLeaseLossAbortsAPartialResponse(t *testing.T) {
 			_, _ = io.Copy(w, struct{ io.Reader }{strings.NewReader("half")}) // by ReadFrom, not by WriteTo
 		}},
 	}
+
 	for _, tt := range tests {
 		for _, p := range protocols {
 			for _, recovery := range []bool{false, true} {
@@ -124,6 +128,7 @@ func TestLeaseLossAbortsAPartialResponse(t *testing.T) {
 					if recovery {
 						h = recoverAll(h)
 					}
+
 					require.Error(t, fetch(serve(t, p, h)).Err)
 					requireFree(t, locks)
 					assert.Equal(t, "lost", guardtest.Await[lock.Denied](t, &seen).Reason)
@@ -170,6 +175,7 @@ func TestLeaseLossKeepsACompleteResponse(t *testing.T) {
 		{"not modified", http.MethodPost, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNotModified) }, 304, ""},
 		{"HEAD", http.MethodHead, func(w http.ResponseWriter, _ *http.Request) { write(w, "whole") }, 200, ""},
 	}
+
 	for _, tt := range tests {
 		for _, p := range protocols {
 			t.Run(tt.name+"/"+p.name, func(t *testing.T) {
@@ -179,6 +185,7 @@ func TestLeaseLossKeepsACompleteResponse(t *testing.T) {
 					tt.h(w, r)
 					guardtest.Lose(r.Context(), lock.ErrExpired)
 				})
+
 				resp := mustFetch(t, srv, sitetest.Method(tt.method))
 				assert.Equal(t, tt.status, resp.StatusCode)
 				assert.Equal(t, tt.body, resp.Text)

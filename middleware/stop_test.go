@@ -54,6 +54,7 @@ func doNothing(context.Context) {}
 func TestStopWithAnInvalidNameOrAnotherCallerStopsNothing(t *testing.T) {
 	locks := memlock.New()
 	g := newStopGuard(t, locks, locks)
+
 	assert.Equal(t, http.StatusOK, sendMessage(g, "m", func(ctx context.Context) {
 		for _, query := range []string{"message", "message=", "message=m&message=m", "message=%zz", "message=a+b", "message=%C3%A4", "message=" + strings.Repeat("m", 256)} {
 			w := sendStop(g, "ann", query)
@@ -64,6 +65,7 @@ func TestStopWithAnInvalidNameOrAnotherCallerStopsNothing(t *testing.T) {
 		assert.JSONEq(t, `{"stopped":false}`, sendStop(g, "bob", "message=m").Body.String())
 		assert.NoError(t, ctx.Err())
 	}))
+
 	assert.Equal(t, http.StatusOK, sendMessage(g, "m", doNothing))
 }
 
@@ -139,6 +141,7 @@ func TestNamedStopNotifiesAnotherPod(t *testing.T) {
 	a, b := sitetest.OpenLocks(t, server), sitetest.OpenLocks(t, server)
 	g, other := newStopGuard(t, a, a), newStopGuard(t, b, b)
 	sendMessage(g, "subscribes", doNothing)
+
 	monitor := server.Monitor(t)
 	assert.Equal(t, http.StatusConflict, sendMessage(g, "m", func(ctx context.Context) {
 		assert.JSONEq(t, `{"stopped":true}`, sendStop(other, "ann", "message=m").Body.String())
@@ -154,6 +157,7 @@ func TestNamedStopDuringAnOutageReachesOnlyItsOwnPod(t *testing.T) {
 	server, locks := redistest.Start(t), memlock.New()
 	g := newStopGuard(t, locks, sitetest.OpenLocks(t, server), middleware.WithObserver(seen.Observe))
 	other := newStopGuard(t, locks, sitetest.OpenLocks(t, server))
+
 	server.Kill()
 	assert.Equal(t, http.StatusConflict, sendMessage(g, "m", func(ctx context.Context) {
 		assert.Equal(t, http.StatusServiceUnavailable, sendStop(other, "ann", "message=m").Code)

@@ -50,6 +50,7 @@ func TestOverloadOrOutage(t *testing.T) {
 			case bubble.Shards:
 				rows["silent shard"], rows["silent shard with many requests"] = silentServers(0), busySilentShard
 			}
+
 			for name, row := range rows {
 				t.Run(fmt.Sprint(locker, "/", topology, "/", name), func(t *testing.T) {
 					bubble.Test(t, func(t *testing.T) { row(newIdlePod(t, locker, topology)) })
@@ -81,10 +82,12 @@ func newIdlePod(t *testing.T, locker string, topology bubble.Topology) *idlePod 
 	if topology == bubble.Quorum {
 		streams = p.open(bubble.NewStore(t, bubble.Single).NewLink(), false)
 	}
+
 	must := func(g *middleware.Guard, err error) *middleware.Guard {
 		require.NoError(t, err)
 		return g
 	}
+
 	opts := []middleware.Option{middleware.WithFallback(memlock.New()), middleware.WithObserver(p.events.Observe)}
 	verify := func(*http.Request, []byte) error { return nil }
 	p.guards = map[string]*middleware.Guard{
@@ -152,6 +155,7 @@ func (p *idlePod) hold(ended func(key string, cause error)) {
 			ended(lease.Key(), context.Cause(ctx))
 		}, nil)
 	}
+
 	time.Sleep(time.Second)
 	require.Len(p.t, guardtest.Of[lock.Acquired](&p.events), p.sent)
 }
@@ -168,6 +172,7 @@ func respondOK(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.Stat
 func slowStore(requestsPerSecond int) func(*idlePod) {
 	return func(p *idlePod) {
 		p.hold(p.mustFinish)
+
 		p.link.Delay(400*time.Millisecond, 400*time.Millisecond)
 		const seconds = 12 // longer than the TTL
 		end, names := time.Now().Add(seconds*time.Second), slices.Sorted(maps.Keys(p.guards))
@@ -175,6 +180,7 @@ func slowStore(requestsPerSecond int) func(*idlePod) {
 			p.send(p.guards[names[i%len(names)]], respondOK, nil) // A slow reply can count as silence.
 			time.Sleep(time.Second / time.Duration(requestsPerSecond))
 		}
+
 		time.Sleep(time.Until(end))
 		p.finishHandlers()
 	}
@@ -189,6 +195,7 @@ func silentServers(servers ...int) func(*idlePod) {
 				p.mustFinish(key, cause)
 			}
 		})
+
 		held := p.sent
 		p.link.To(servers...).Silence()
 		for range 4 {
@@ -203,6 +210,7 @@ func silentServers(servers ...int) func(*idlePod) {
 				})
 			}
 		}
+
 		time.Sleep(lock.DefaultTTL)
 		p.finishHandlers()
 		for _, e := range guardtest.Of[lock.Acquired](&p.events)[held:] {
@@ -233,6 +241,7 @@ func busySilentShard(p *idlePod) {
 		side := min(p.shardOf(fmt.Sprint(i)), 1)
 		keys[side] = append(keys[side], fmt.Sprint(i))
 	}
+
 	try := func(key string) error {
 		lease, err := p.locks.Acquire(p.t.Context(), key, lock.Options{})
 		if err != nil {
@@ -241,8 +250,10 @@ func busySilentShard(p *idlePod) {
 		return lease.Release(p.t.Context())
 	}
 	require.NoError(p.t, try(keys[0][0]))
+
 	p.link.To(0).Silence()
 	require.ErrorIs(p.t, try(keys[0][0]), lock.ErrUnavailable)
+
 	for _, key := range keys[0] {
 		p.requests.Go(func() { assert.ErrorIs(p.t, try(key), lock.ErrUnavailable) })
 	}
@@ -267,6 +278,7 @@ func TestSlotsReservationsAndLogsOutlastASlowStore(t *testing.T) {
 		guard, err := middleware.NewGuard(store, user, middleware.WithSlots(pool, user),
 			middleware.WithResume(resume.New(store), user), middleware.WithQuota(quota.New(store, subject, limits)))
 		require.NoError(t, err)
+
 		p.send(guard, func(w http.ResponseWriter, r *http.Request) {
 			w.Header().Set("Content-Type", "text/event-stream")
 			_, _ = io.WriteString(w, "data: first\n\n")
@@ -279,6 +291,7 @@ func TestSlotsReservationsAndLogsOutlastASlowStore(t *testing.T) {
 		p.link.Delay(400*time.Millisecond, 400*time.Millisecond)
 		time.Sleep(2 * lock.DefaultTTL)
 		assert.Contains(t, strings.Join(p.store.Servers[0].Keys(), " "), ":running", "the stream can be resumed")
+
 		peer := p.open(p.store.NewLink(), false).(*redislock.Locker)
 		_, err = quota.New(peer, subject, limits).Reserve(t.Context(), "user", oneAtATime, 0)
 		assert.ErrorIs(t, err, quota.ErrExceeded, "the reservation still counts")

@@ -101,6 +101,7 @@ func TestOnlyAWholeResponseSurvivesMaxHold(t *testing.T) {
 					require.Contains(t, retry.Body.String(), middleware.CutShort)
 					return
 				}
+
 				require.NotNil(t, first)
 				require.Equal(t, 2, first.Code/100)
 				require.Equal(t, first.Code, retry.Code)
@@ -125,6 +126,7 @@ func TestLateResponseReachesTheClientTheFollowersAndTheRecord(t *testing.T) {
 				g := newGuard(t, guardtest.NewLosable(), withRecords(), middleware.WithJoin(join.New(nil)), middleware.WithObserver(new(guardtest.Events).Observe))
 				ctx, cancel := context.WithTimeout(t.Context(), tt.timeout)
 				defer cancel()
+
 				var follower *httptest.ResponseRecorder
 				var following sync.WaitGroup
 				leader := attempt(ctx, g, func(w http.ResponseWriter, r *http.Request) {
@@ -136,6 +138,7 @@ func TestLateResponseReachesTheClientTheFollowersAndTheRecord(t *testing.T) {
 					afterCancellation(receipt)(w, r)
 				})
 				following.Wait()
+
 				for client, w := range map[string]*httptest.ResponseRecorder{"leader": leader, "follower": follower, "retry": attempt(t.Context(), g, http.NotFound)} {
 					require.Equal(t, tt.whole, w != nil && w.Body.String() == "{\"paid\":7}\n", client)
 				}
@@ -171,6 +174,7 @@ func TestUnkeyedResponseIsRecordedAfterADisconnect(t *testing.T) {
 			runs <- http.NotFound
 			g := newGuard(t, memlock.New(), withRecords(), middleware.WithWait(time.Minute))
 			srv := guarded(t, p, g, func(w http.ResponseWriter, r *http.Request) { (<-runs)(w, r) })
+
 			require.Error(t, fetch(srv, sitetest.Context(ctx)).Err)
 			require.True(t, mustFetch(t, srv).Text == body, "the retry must get the first response")
 		})
@@ -197,6 +201,7 @@ func TestAbortLeavesNoUploadedFile(t *testing.T) {
 				end()
 			})
 		})
+
 		files, err := os.ReadDir(os.TempDir())
 		require.NoError(t, err)
 		require.Empty(t, files, name)

@@ -85,6 +85,7 @@ func TestWriterKeepsOptionalInterfaces(t *testing.T) {
 		R = io.ReaderFrom
 		P = http.Pusher
 	)
+
 	e := fullWriter{httptest.NewRecorder()}
 	writers := []http.ResponseWriter{
 		struct{ W }{e},
@@ -221,6 +222,7 @@ func TestWriterKeepsOptionalInterfaces(t *testing.T) {
 		}{e, e, e, e},
 		httptest.NewRecorder(),
 	}
+
 	for _, w := range writers {
 		t.Run(fmt.Sprintf("%T", w), func(t *testing.T) {
 			assertSameInterfaces(t, w)
@@ -232,6 +234,7 @@ func TestWriterKeepsOptionalInterfaces(t *testing.T) {
 			assertSameControl(t, outer)
 		})
 	}
+
 	for _, p := range protocols {
 		t.Run(p.name, func(t *testing.T) {
 			srv := serve(t, p, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -304,6 +307,7 @@ func TestEarlyHintsPrecedeTheResponse(t *testing.T) {
 				w.WriteHeader(http.StatusCreated)
 				write(w, "made")
 			})
+
 			var informational []int
 			ctx := httptrace.WithClientTrace(t.Context(), &httptrace.ClientTrace{Got1xxResponse: func(code int, _ textproto.MIMEHeader) error {
 				informational = append(informational, code)
@@ -336,10 +340,12 @@ func TestTokensArriveOneByOne(t *testing.T) {
 					}
 				}
 			})
+
 			srv.Client().Timeout = testkit.LongTimeout
 			resp, err := srv.Client().Do(request(t, http.MethodPost, srv.URL))
 			require.NoError(t, err, "the first flush did not reach the client")
 			defer resp.Body.Close()
+
 			lines := bufio.NewScanner(resp.Body)
 			count := 0
 			for lines.Scan() {
@@ -379,6 +385,7 @@ func TestWritesThroughUnwrapAreTracked(t *testing.T) {
 			guardtest.Lose(r.Context(), lock.ErrExpired)
 		})))
 	}
+
 	assert.Equal(t, http.StatusServiceUnavailable, mustFetch(t, loseAfter(func(http.ResponseWriter) {})).StatusCode)
 
 	flushed := loseAfter(func(w http.ResponseWriter) {
@@ -412,6 +419,7 @@ func TestNestedRecordersAndGuardsCountEachByteOnce(t *testing.T) {
 			_, _ = w.Write([]byte("0123456789")[:size])
 			guardtest.Lose(r.Context(), lock.ErrExpired)
 		})).ServeHTTP)))
+
 		if err := fetch(srv).Err; size == 10 {
 			assert.NoError(t, err, "a complete response")
 		} else {

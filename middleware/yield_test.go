@@ -55,12 +55,14 @@ func startIdleGoroutines(t testing.TB) {
 func eachRelay(t *testing.T, test func(t *testing.T, relay func(key int, stream backlog))) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	startIdleGoroutines(t)
+
 	echo := func(w http.ResponseWriter, r *http.Request) {
 		flush(w)
 		_, _ = io.Copy(w, r.Body)
 	}
 	plain, router := httplock.New(memlock.New(), keyfuncs.Path)(http.HandlerFunc(echo)), gin.New()
 	router.POST("/:key", ginlock.New(memlock.New(), keyfuncs.Path), gin.WrapF(echo))
+
 	for name, serve := range map[string]func(*http.Request){
 		"Write":    func(r *http.Request) { plain.ServeHTTP(httptest.NewRecorder(), r) },
 		"ReadFrom": func(r *http.Request) { plain.ServeHTTP(copyingRecorder{httptest.NewRecorder()}, r) },
@@ -91,6 +93,7 @@ func TestManyHandlersWithABacklogYieldTheProcessor(t *testing.T) {
 			})
 		}
 		running.Wait()
+
 		// The handlers start to yield after 2,000 events. Each later round has about 500.
 		require.Less(t, int(events.Load()), 12_000)
 	})
@@ -105,6 +108,7 @@ func TestSingleHandlerKeepsTheProcessor(t *testing.T) {
 				runtime.Gosched()
 			}
 		}()
+
 		var events, interruptions int
 		relay(0, func() bool {
 			if otherRan.Swap(false) {
@@ -134,6 +138,7 @@ func BenchmarkBusyPod(b *testing.B) {
 		})
 	}
 	srv := serve(b, http1, router)
+
 	startIdleGoroutines(b)
 	ctx := b.Context()
 	for range runtime.GOMAXPROCS(0) {
@@ -142,6 +147,7 @@ func BenchmarkBusyPod(b *testing.B) {
 			}
 		}()
 	}
+
 	for _, path := range []string{"unguarded/page", "guarded/page", "unguarded/export", "guarded/export"} {
 		b.Run(path, func(b *testing.B) {
 			for b.Loop() {

@@ -42,8 +42,10 @@ func TestUnusableGrantIsReleased(t *testing.T) {
 				if c.close {
 					time.AfterFunc(ms, l.Close)
 				}
+
 				_, err := l.Acquire(ctx, "key", lock.Options{TTL: c.ttl})
 				require.ErrorIs(t, err, c.want)
+
 				time.Sleep(time.Second)
 				assert.Equal(t, s.claimsOf("Acquire"), s.claimsOf("Release"))
 				assert.Empty(t, s.events.All())

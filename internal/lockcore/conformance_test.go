@@ -54,6 +54,7 @@ func (s *mapStore) update(ctx context.Context, key string, change func(*row) err
 		<-ctx.Done()
 		return ctx.Err()
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	r := s.rows[key]

@@ -25,8 +25,10 @@ func TestLostLeaseIsReportedAndReleasedOnce(t *testing.T) {
 				s := newScript(c.replies)
 				l := s.open(t, s)
 				lease := hold(t, l, lock.Options{})
+
 				s.endOf(lease)
 				assert.Equal(t, c.cause, lease.Release(t.Context()))
+
 				time.Sleep(time.Minute)
 				l.Close()
 				assert.Equal(t, []lock.Event{lock.Lost{Key: "key", Fence: 7, Err: c.cause}}, s.events.All())
@@ -52,6 +54,7 @@ func TestFailedAcquireIsReleasedInTheBackground(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newScript(replies{"Acquire": {failure}, "Release": c.release})
 				s.downUntil = c.downUntil
+
 				_, err := s.open(t, s).Acquire(t.Context(), "key", lock.Options{})
 				require.ErrorIs(t, err, lock.ErrUnavailable)
 				time.Sleep(time.Hour)

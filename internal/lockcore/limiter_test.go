@@ -21,12 +21,14 @@ func TestLimiterQueuesABurstButRejectsLastingOverload(t *testing.T) {
 			require.NoError(t, <-results)
 			time.Sleep(2 * lim.slowWait)
 			require.Empty(t, results, "a burst must wait")
+
 			lim.free()
 			require.NoError(t, <-results)
 
 			start := time.Now()
 			require.ErrorIs(t, lim.enter(ctx, time.Hour), errTooManyCalls)
 			require.Zero(t, time.Since(start))
+
 			cancel()
 			synctest.Wait()
 			lim.free()

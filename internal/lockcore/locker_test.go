@@ -41,6 +41,7 @@ func (s *slowStore) Acquire(ctx context.Context, c lockcore.Claim) (uint64, erro
 		<-ctx.Done()
 		return 0, ctx.Err()
 	}
+
 	s.attempts.Add(1)
 	s.acquiring <- struct{}{}
 	_, held := s.holders.LoadOrStore(c.Key, c.Token)
@@ -87,6 +88,7 @@ func TestBurstOfDistinctKeysIsNotAnOutage(t *testing.T) {
 		store := newSlowStore()
 		store.releaseTime = 2 * time.Millisecond
 		l := store.newLocker(t)
+
 		errs := make(chan error, 1000)
 		for i := range cap(errs) {
 			go func() {
@@ -117,6 +119,7 @@ func TestBurstOfReleasesIsNotAnOutage(t *testing.T) {
 				assert.NoError(t, lease.Release(t.Context()))
 			})
 		}
+
 		close(finish)
 		wg.Wait()
 	})
@@ -127,6 +130,7 @@ func TestOutageRejectsABurstWithinASecond(t *testing.T) {
 		store := newSlowStore()
 		store.hangs = true
 		l, start := store.newLocker(t), time.Now()
+
 		var wg sync.WaitGroup
 		for i := range 500 {
 			wg.Go(func() {
@@ -145,6 +149,7 @@ func TestContendersShareOneBackoff(t *testing.T) {
 		store := newSlowStore()
 		store.holders.Store("key", "another process")
 		l := store.newLocker(t)
+
 		var wg sync.WaitGroup
 		for range 100 {
 			wg.Go(func() {

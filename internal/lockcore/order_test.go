@@ -69,6 +69,7 @@ func TestProcessWithoutOrderReservesAfterAQuarterOfTheWait(t *testing.T) {
 						enqueue(t.Context(), l)
 					}
 				})
+
 				hold(t, l, lock.Options{Wait: 450 * ms, Interrupt: c.interrupt})
 				assert.Equal(t, []lockcore.Ticket{0, 0, s.overdueAt(0), s.overdueAt(0)}, s.ticketsOf("Acquire"))
 			})

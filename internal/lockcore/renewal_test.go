@@ -59,6 +59,7 @@ func TestLeasesRenewTogetherUntilTheirRelease(t *testing.T) {
 		time.Sleep(10 * ms)
 		_, err := l.Acquire(t.Context(), "second", lock.Options{})
 		require.NoError(t, err)
+
 		time.Sleep(renewal)
 		require.NoError(t, first.Release(t.Context()))
 		time.Sleep(renewal)

@@ -41,6 +41,7 @@ func ExampleAcquireAll() {
 		fmt.Println(err)
 		return
 	}
+
 	for _, l := range leases {
 		defer l.Release(ctx)
 		fmt.Println(l.Key())

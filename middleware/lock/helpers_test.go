@@ -46,16 +46,19 @@ func requireFree(t *testing.T, l lock.Locker, keys ...string) {
 func TestAcquireAllAcquiresEachKeyOnceInSortedOrder(t *testing.T) {
 	given := []string{"b", "c", "a", "b", "a"}
 	locks := &recordingLocker{Locker: memlock.New()}
+
 	leases, err := lock.AcquireAll(t.Context(), locks, given, lock.Options{})
 	require.NoError(t, err)
 	require.Equal(t, []string{"a", "b", "c"}, locks.keys)
 	require.Equal(t, []string{"b", "c", "a", "b", "a"}, given, "the caller's slice must not change")
 	require.Len(t, leases, 3)
+
 	for i, key := range locks.keys {
 		require.Equal(t, key, leases[i].Key())
 		_, err := locks.Locker.Acquire(t.Context(), key, lock.Options{})
 		require.ErrorIs(t, err, lock.ErrBusy)
 	}
+
 	for _, l := range leases {
 		require.NoError(t, l.Release(t.Context()))
 	}
@@ -69,9 +72,11 @@ func TestAcquireAllCancelsTheLastContextWhenAnyLeaseIsLost(t *testing.T) {
 		require.NoError(t, err)
 		last := leases[2].Context()
 		require.NoError(t, last.Err())
+
 		guardtest.Lose(leases[lost].Context(), lock.ErrStolen)
 		<-last.Done()
 		require.ErrorIs(t, context.Cause(last), lock.ErrStolen)
+
 		for _, l := range leases {
 			require.NoError(t, l.Release(t.Context()))
 		}
@@ -83,6 +88,7 @@ func TestAcquireAllHoldsNothingIfOneKeyIsBusy(t *testing.T) {
 	for _, busy := range []string{"a", "b", "c"} {
 		locks := memlock.New()
 		held := hold(t, locks, busy)
+
 		leases, err := lock.AcquireAll(t.Context(), locks, []string{"c", "b", "a"}, lock.Options{})
 		require.ErrorIs(t, err, lock.ErrBusy)
 		require.ErrorContains(t, err, "lock: acquire all: key ")
@@ -92,6 +98,7 @@ func TestAcquireAllHoldsNothingIfOneKeyIsBusy(t *testing.T) {
 		busyErr, ok := base.As[*lock.BusyError](err)
 		require.True(t, ok)
 		require.Equal(t, 1, busyErr.Ahead)
+
 		require.NoError(t, held.Release(t.Context()))
 		requireFree(t, locks, "a", "b", "c")
 	}
@@ -119,11 +126,13 @@ func TestAcquireAllReturnsTheCauseOfItsContext(t *testing.T) {
 				cancel(cause)
 			}
 			time.AfterFunc(after, func() { cancel(cause) })
+
 			began := time.Now()
 			_, err := lock.AcquireAll(ctx, locks, []string{"a", "b"}, lock.Options{Wait: time.Minute})
 			require.ErrorIs(t, err, cause)
 			require.NotErrorIs(t, err, lock.ErrBusy)
 			require.Equal(t, after, time.Since(began))
+
 			require.NoError(t, held.Release(t.Context()))
 			requireFree(t, locks, "a", "b")
 		})
@@ -180,11 +189,13 @@ func TestAcquireAllLimitsTheTotalWait(t *testing.T) {
 			held := hold(t, locks.Locker, key)
 			time.AfterFunc(time.Duration(i+1)*2*time.Second, func() { _ = held.Release(t.Context()) })
 		}
+
 		began := time.Now()
 		_, err := lock.AcquireAll(t.Context(), locks, keys, lock.Options{Wait: 5 * time.Second})
 		require.ErrorIs(t, err, lock.ErrBusy)
 		require.Equal(t, 5*time.Second, time.Since(began))
 		require.Equal(t, []time.Duration{5 * time.Second, 3 * time.Second, time.Second}, locks.waits)
+
 		time.Sleep(time.Minute)
 		requireFree(t, locks.Locker, keys...)
 	})
@@ -197,6 +208,7 @@ func TestOpenGrantsAKeyToEveryCaller(t *testing.T) {
 	second, err := lock.Open.Acquire(t.Context(), "key", o)
 	require.NoError(t, err, "Open must grant a held key")
 	require.NoError(t, first.Context().Err(), "Open must ignore Options.Interrupt")
+
 	for _, l := range []lock.Lease{first, second} {
 		require.Equal(t, "key", l.Key())
 		require.Zero(t, l.Fence())

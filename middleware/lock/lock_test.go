@@ -30,6 +30,7 @@ func TestOptionsCheck(t *testing.T) {
 		{"MaxQueue negative", lock.Options{MaxQueue: -3}, []string{"MaxQueue of -3"}},
 		{"all invalid", lock.Options{TTL: 1, Wait: -1, MaxQueue: -1}, []string{"TTL of 1ns", "Wait of -1ns", "MaxQueue of -1"}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			err := tt.o.Check()
@@ -37,6 +38,7 @@ func TestOptionsCheck(t *testing.T) {
 				require.NoError(t, err)
 				return
 			}
+
 			var joined interface{ Unwrap() []error }
 			require.ErrorAs(t, err, &joined)
 			require.Len(t, joined.Unwrap(), len(tt.problems))
@@ -85,6 +87,7 @@ func TestEachErrorMatchesOnlyItselfAndItsParent(t *testing.T) {
 		context.Canceled, context.DeadlineExceeded,
 	}
 	parents := map[error]error{lock.ErrExpired: lock.ErrLost, lock.ErrStolen: lock.ErrLost}
+
 	texts := make(map[string]bool)
 	for _, err := range all {
 		for _, other := range all {
@@ -106,6 +109,7 @@ func TestBusyError(t *testing.T) {
 		{lock.BusyError{Err: lock.ErrBusy, Ahead: 1}, lock.ErrBusy, lock.ErrQueueFull, "lock: held by somebody else (1 ahead)"},
 		{lock.BusyError{Err: lock.ErrQueueFull, Ahead: 129}, lock.ErrQueueFull, lock.ErrBusy, "lock: the queue is full (129 ahead)"},
 	}
+
 	for _, tt := range tests {
 		wrapped := fmt.Errorf("wrapped: %w", &tt.err)
 		require.ErrorIs(t, wrapped, tt.is)

@@ -66,6 +66,7 @@ func TestFencesAreUniqueAcrossKeys(t *testing.T) {
 	const workers, rounds = 8, 500
 	l := memlock.New()
 	fences := make([][]uint64, workers)
+
 	var wg sync.WaitGroup
 	for w := range workers {
 		wg.Go(func() {
@@ -80,6 +81,7 @@ func TestFencesAreUniqueAcrossKeys(t *testing.T) {
 		})
 	}
 	wg.Wait()
+
 	seen := make(map[uint64]bool)
 	for _, ofWorker := range fences {
 		for _, fence := range ofWorker {
@@ -96,6 +98,7 @@ func TestFencesFollowTheClockOfThePrimary(t *testing.T) {
 			primary := clockFence(ahead)
 			time.Sleep(time.Microsecond) // the latency of the reply
 			require.GreaterOrEqual(t, fenceWith(t, l, withPrimary(t, "key", primary), "key"), primary)
+
 			time.Sleep(time.Minute)
 			fence := nextFence(t, l)
 			require.Greater(t, fence, primary)
@@ -121,6 +124,7 @@ func TestGreatestClockOffsetAppliesUntilOneIsOverASecondLower(t *testing.T) {
 			before := nextFence(t, l)
 			first := fenceWith(t, l, withPrimary(t, "key", clockFence(tt.primary)), "key")
 			require.Greater(t, first, before, "the fence must still rise")
+
 			time.Sleep(3 * time.Hour) // until the clock has caught up
 			require.Equal(t, clockFence(tt.want), nextFence(t, l))
 		}
@@ -159,12 +163,14 @@ func TestUnsuitableLeasesDoNotChangeTheClockOffset(t *testing.T) {
 			return own.Context()
 		}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := memlock.New()
 				ctx := tt.ctx(t, l)
 				require.Equal(t, clockFence(0), fenceWith(t, l, ctx, "key"))
+
 				time.Sleep(time.Minute)
 				require.Equal(t, clockFence(0), nextFence(t, l))
 			})
@@ -189,12 +195,14 @@ func TestFenceOfThePrimaryIsCopiedUnlessAGreaterOneWasIssued(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := memlock.New()
 		require.Equal(t, clockFence(0), fenceWith(t, l, withPrimary(t, "key", clockFence(0)), "key"))
+
 		time.Sleep(time.Second)
 		primary := clockFence(0)
 		time.Sleep(time.Millisecond)
 		alone := nextFence(t, l)
 		require.Equal(t, clockFence(0), alone)
 		require.Greater(t, fenceWith(t, l, withPrimary(t, "key", primary), "key"), alone)
+
 		time.Sleep(time.Second)
 		require.Equal(t, clockFence(0), fenceWith(t, l, withPrimary(t, "key", clockFence(0)), "key"))
 	})

@@ -44,10 +44,12 @@ func TestFreeKeysAndRejectedCallsUseNoMemory(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	const n = 100_000
 	const slack = 1 << 20
 	request, cancel := context.WithCancel(t.Context()) // outlives the calls, so a child context would leak
 	defer cancel()
+
 	tests := []struct {
 		name string
 		call func(l *memlock.Locker, i int) error
@@ -59,11 +61,13 @@ func TestFreeKeysAndRejectedCallsUseNoMemory(t *testing.T) {
 			return err
 		}, lock.ErrBusy},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			l := memlock.New()
 			lease, err := l.Acquire(t.Context(), "held", lock.Options{})
 			require.NoError(t, err)
+
 			before := heap()
 			for i := range n {
 				require.ErrorIs(t, tt.call(l, i), tt.want)
@@ -127,6 +131,7 @@ func TestEarlierLeasesAreInterruptedBeforeAcquireReturns(t *testing.T) {
 			first := <-acquire(ctx, l, wait)
 			second, third := acquire(t.Context(), l, wait), acquire(t.Context(), l, wait)
 			require.NoError(t, first.Context().Err())
+
 			interrupter := acquire(ctx, l, interrupt)
 			last := acquire(t.Context(), l, wait)
 			requireCause(t, first, lock.ErrInterrupted)
@@ -134,6 +139,7 @@ func TestEarlierLeasesAreInterruptedBeforeAcquireReturns(t *testing.T) {
 			require.NoError(t, first.Release(ctx))
 			holder := <-second
 			requireCause(t, holder, lock.ErrInterrupted)
+
 			switch leaves {
 			case "cancelled":
 				cancel()
@@ -142,6 +148,7 @@ func TestEarlierLeasesAreInterruptedBeforeAcquireReturns(t *testing.T) {
 				time.Sleep(time.Minute)
 				require.ErrorIs(t, (<-interrupter).err, lock.ErrBusy)
 			}
+
 			require.NoError(t, holder.Release(ctx))
 			holder = <-third
 			if leaves == "" {
@@ -150,6 +157,7 @@ func TestEarlierLeasesAreInterruptedBeforeAcquireReturns(t *testing.T) {
 				holder = <-interrupter
 			}
 			require.NoError(t, holder.Context().Err())
+
 			require.NoError(t, holder.Release(ctx))
 			holder = <-last
 			require.NoError(t, holder.Context().Err())
@@ -165,6 +173,7 @@ func TestRejectedCallDoesNotInterrupt(t *testing.T) {
 		waiter := acquire(t.Context(), l, lock.Options{Wait: time.Hour, Work: "waits"})
 		done, cancel := context.WithCancel(t.Context())
 		cancel()
+
 		for _, tt := range []struct {
 			ctx  context.Context
 			o    lock.Options
@@ -183,6 +192,7 @@ func TestRejectedCallDoesNotInterrupt(t *testing.T) {
 			_, same := base.As[*lock.SameError](r.err)
 			require.Equal(t, tt.want == lock.ErrBusy && tt.o.Work != "", same)
 		}
+
 		require.NoError(t, held.Context().Err())
 		require.NoError(t, held.Release(t.Context()))
 		holder := <-waiter
@@ -205,9 +215,11 @@ func TestRunNamesAreUniqueAcrossLockers(t *testing.T) {
 				require.True(t, ok)
 				require.False(t, seen[same.Run])
 				seen[same.Run] = true
+
 				o.Except = append(o.Except, same.Run)
 				results = append(results, acquire(t.Context(), l, o))
 			}
+
 			for _, c := range results {
 				require.NoError(t, (<-c).Release(t.Context()))
 			}

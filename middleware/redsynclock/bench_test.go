@@ -23,6 +23,7 @@ type lockFunc func(key string) error
 func compare(b *testing.B, run func(*testing.B, lockFunc)) {
 	clients := dial(b, redistest.Start(b).Addr())
 	rs, l := redsync.New(goredis.NewPool(clients[0])), open(b, clients)
+
 	b.Run("redsync", func(b *testing.B) {
 		run(b, func(key string) error {
 			mutex := rs.NewMutex(key)
@@ -33,6 +34,7 @@ func compare(b *testing.B, run func(*testing.B, lockFunc)) {
 			return err
 		})
 	})
+
 	b.Run("redsynclock", func(b *testing.B) {
 		run(b, func(key string) error { return lockOnce(b, l, key) })
 	})
@@ -64,6 +66,7 @@ func BenchmarkWaitBetweenPods(b *testing.B) {
 	pods := []lock.Locker{open(b, clients), open(b, clients), open(b, clients)}
 	waits := make([]time.Duration, b.N)
 	var started atomic.Int64
+
 	b.ResetTimer()
 	concurrently(2*len(pods), func(i int) {
 		for n := started.Add(1); n <= int64(b.N); n = started.Add(1) {
@@ -77,6 +80,7 @@ func BenchmarkWaitBetweenPods(b *testing.B) {
 			assert.NoError(b, lease.Release(b.Context()))
 		}
 	})
+
 	slices.Sort(waits)
 	b.ReportMetric(waits[b.N*99/100].Seconds(), "p99-wait-s")
 }

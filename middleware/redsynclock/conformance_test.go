@@ -57,11 +57,13 @@ func onMasters(t *testing.T, n int) func(*testing.T) locktest.Fixture {
 			proxy := redistest.NewProxy(t, srv.Addr())
 			direct, proxied, proxies = append(direct, srv.Addr()), append(proxied, proxy.Addr()), append(proxies, proxy)
 		}
+
 		cutMajority := func(on bool) {
 			for _, proxy := range proxies[:n/2+1] {
 				proxy.BlackHole(on)
 			}
 		}
+
 		prefix := rand.Text()
 		return locktest.Fixture{
 			Locker:    open(t, dial(t, proxied...), redsynclock.WithPrefix(prefix)),

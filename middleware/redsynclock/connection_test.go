@@ -68,6 +68,7 @@ func TestLoginFromBeforeAFailureFailsNoRequest(t *testing.T) {
 			}
 			return link.Dial(ctx, network, addr)
 		}
+
 		l := open(t, dialWith(t, options))
 		require.NoError(t, lockOnce(t, l, "warm-up"))
 
@@ -118,6 +119,7 @@ func TestSlowLoginOutlastsTheFirstRequest(t *testing.T) {
 		store := bubble.NewStore(t, bubble.Single)
 		onePool := slowLogin(store)
 		onePool.PipelinePoolSize = -1
+
 		for _, tt := range []struct {
 			name     string
 			client   redis.UniversalClient
@@ -129,6 +131,7 @@ func TestSlowLoginOutlastsTheFirstRequest(t *testing.T) {
 		} {
 			l := open(t, []redis.UniversalClient{tt.client})
 			require.ErrorIs(t, lockOnce(t, l, "first"), lock.ErrUnavailable, tt.name)
+
 			time.Sleep(tt.recovery)
 			require.NoError(t, lockOnce(t, l, "second"), tt.name)
 		}
@@ -194,6 +197,7 @@ func TestConcurrentCallsShareRoundTripsButNotErrors(t *testing.T) {
 		l := open(t, clients)
 		var pipelines pipelineCounter
 		clients[0].AddHook(&pipelines)
+
 		concurrently(100, func(i int) {
 			if err := lockOnce(t, l, strconv.Itoa(i)); i == 7 {
 				assert.ErrorContains(t, err, "WRONGTYPE")
@@ -210,6 +214,7 @@ func TestUnsafeSetUpIsReportedOnce(t *testing.T) {
 	t.Parallel()
 	ring := redis.NewRing(&redis.RingOptions{Addrs: map[string]string{"shard": redistest.Start(t).Addr()}})
 	t.Cleanup(func() { _ = ring.Close() })
+
 	for want, clients := range map[string][]redis.UniversalClient{
 		"redis.Ring":   {ring},
 		"volatile-lru": dial(t, redistest.Start(t, "maxmemory-policy volatile-lru").Addr()),

@@ -27,6 +27,7 @@ func TestExcludesPlainRedsyncProcesses(t *testing.T) {
 	t.Parallel()
 	const roleEnv, addrEnv, rounds = "REDSYNCLOCK_TEST_ROLE", "REDSYNCLOCK_TEST_ADDR", 50
 	roles := []string{"plain", "plain", "guarded", "guarded"}
+
 	if os.Getenv(roleEnv) == "" {
 		srv := redistest.Start(t)
 		concurrently(len(roles), func(i int) {
@@ -43,17 +44,20 @@ func TestExcludesPlainRedsyncProcesses(t *testing.T) {
 	rdb := clients[0]
 	require.NoError(t, rdb.Incr(ctx, "ready").Err())
 	require.Eventually(t, func() bool { return rdb.Get(ctx, "ready").Val() == strconv.Itoa(len(roles)) }, patience, time.Millisecond)
+
 	increment := func() {
 		n := rdb.IncrBy(ctx, "counter", 0).Val()
 		time.Sleep(time.Millisecond)
 		assert.NoError(t, rdb.Set(ctx, "counter", n+1, 0).Err())
 	}
+
 	if os.Getenv(roleEnv) == "guarded" {
 		guard := httplock.New(open(t, clients, redsynclock.WithPrefix("")), fixedKey, middleware.WithWait(3*patience))
 		pod := guard(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { increment() }))
 		concurrently(rounds, func(int) { assert.Equal(t, http.StatusOK, post(pod, "/").Code) })
 		return
 	}
+
 	mutex := redsync.New(goredis.NewPool(rdb)).NewMutex("key", redsync.WithExpiry(longTTL), redsync.WithTries(5000), redsync.WithRetryDelay(5*time.Millisecond))
 	for range rounds {
 		require.NoError(t, mutex.Lock())
@@ -69,12 +73,14 @@ func TestCrowdCostsAboutAsMuchAsOneWaiter(t *testing.T) {
 		require.NoError(t, store.Servers[0].Set(prefix+"key", "another process"))
 		l, link := connect(t, store, redsynclock.WithBackoff(100*time.Millisecond, 100*time.Millisecond))
 		link.Delay(5*time.Millisecond, 5*time.Millisecond)
+
 		cost := func(requests int, wait time.Duration) int {
 			pod := httplock.New(l, fixedKey, middleware.WithWait(wait))(http.NotFoundHandler())
 			before := store.Servers[0].CommandCount()
 			concurrently(requests, func(int) { assert.Equal(t, http.StatusTooManyRequests, post(pod, "/").Code) })
 			return store.Servers[0].CommandCount() - before
 		}
+
 		one := cost(1, time.Second)
 		assert.LessOrEqual(t, cost(200, time.Second), 2*one)
 		assert.Less(t, cost(200, 0), one)
@@ -138,6 +144,7 @@ func TestWaiterBehindALocalHolderIsNotOvertaken(t *testing.T) {
 			}()
 			time.Sleep(100 * time.Millisecond)
 		}
+
 		arrive("second", distant)
 		arrive("third", near)
 		require.NoError(t, first.Release(t.Context()))

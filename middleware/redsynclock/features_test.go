@@ -43,6 +43,7 @@ func newPod(t *testing.T, servers []*redistest.Server, feature func(store *redis
 		addrs = append(addrs, srv.Addr())
 	}
 	clients := dial(t, addrs...)
+
 	var store *redislock.Locker
 	var err error
 	if len(clients) == 1 {
@@ -52,6 +53,7 @@ func newPod(t *testing.T, servers []*redistest.Server, feature func(store *redis
 	}
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = store.Close() })
+
 	return httplock.New(open(t, clients), fixedKey, feature(store), middleware.WithTTL(longTTL), middleware.WithObserver(ignoreEvents))(h)
 }
 
@@ -119,6 +121,7 @@ func testJoin(t *testing.T, servers []*redistest.Server) {
 	}))
 	defer pod.Close()
 	defer close(finish)
+
 	var starts [2][16]byte
 	for i := range starts {
 		res, err := pod.Client().Post(pod.URL, "", nil)

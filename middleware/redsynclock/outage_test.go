@@ -63,6 +63,7 @@ func TestOutageIs503WithinASecond(t *testing.T) {
 					assert.Equal(t, http.StatusServiceUnavailable, post(pod, "/?key="+strconv.Itoa(i%2*i)).Code)
 				})
 				assert.Less(t, time.Since(start), time.Second)
+
 				end()
 				time.Sleep(2 * time.Second)
 				assert.Equal(t, http.StatusNotFound, post(pod, "/?key=0").Code)
@@ -84,9 +85,11 @@ func TestAbandonedAcquireLeavesNoKey(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				store := bubble.NewStore(t, bubble.Single)
 				l, link := connect(t, store)
+
 				silence(link)
 				require.ErrorIs(t, lockOnce(t, l, "key"), lock.ErrUnavailable)
 				time.Sleep(3 * time.Second)
+
 				link.Resume()
 				time.Sleep(time.Second)
 				assert.Contains(t, store.Servers[0].Keys(), prefix+"{"+prefix+"key}:reqlock-fence", "the acquire has arrived")
@@ -147,6 +150,7 @@ func TestRetriesDuringAStallAddNoLoadAndFindTheKeyFree(t *testing.T) {
 			}
 			return false
 		})
+
 		link.Silence()
 		time.AfterFunc(2*time.Second, link.Resume)
 		const callers = 20

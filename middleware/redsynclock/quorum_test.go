@@ -18,11 +18,13 @@ func TestLateAcquireOfAMinority(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				store := bubble.NewStore(t, bubble.Quorum)
 				l, link := connect(t, store)
+
 				link.To(0).SilenceOpen()
 				lease := hold(t, l, "key")
 				if released {
 					require.NoError(t, lease.Release(t.Context()))
 				}
+
 				link.Resume()
 				time.Sleep(time.Second)
 				assert.Equal(t, []bool{!released, !released, !released}, holders(store, "key"))
@@ -93,6 +95,7 @@ func TestQuorumRenewsOnSlowServers(t *testing.T) {
 				l, link := connect(t, store)
 				lease, err := l.Acquire(t.Context(), "key", lock.Options{})
 				require.NoError(t, err)
+
 				c.fault(link)
 				time.Sleep(3 * lock.DefaultTTL)
 				assert.NoError(t, context.Cause(lease.Context()))
@@ -116,6 +119,7 @@ func TestMajorityDecidesWhetherALeaseIsLost(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				store := bubble.NewStore(t, bubble.Quorum)
 				l, _ := connect(t, store)
+
 				for key, pause := range map[string]time.Duration{"released": 0, "renewed": longTTL / 2} {
 					lease := hold(t, l, key)
 					for i, token := range c.tokens {
@@ -125,6 +129,7 @@ func TestMajorityDecidesWhetherALeaseIsLost(t *testing.T) {
 							require.NoError(t, store.Servers[i].Set(prefix+key, token))
 						}
 					}
+
 					if pause > 0 {
 						time.Sleep(pause)
 						assert.Equal(t, c.want, context.Cause(lease.Context()))

@@ -24,8 +24,10 @@ func TestConstructorsReportAllProblems(t *testing.T) {
 	for _, want := range []string{"client is nil", "option 1 of 6", "WithTimeout(0s)", "brace", "observer is nil", "(10ns, 1s)", "(1m0s, 1s)"} {
 		assert.ErrorContains(t, err, want)
 	}
+
 	_, err = redsynclock.NewQuorum(nil)
 	assert.ErrorContains(t, err, "at least 3")
+
 	addr := miniredis.RunT(t).Addr()
 	_, err = redsynclock.NewQuorum(append(dial(t, addr, addr), nil))
 	assert.ErrorContains(t, err, addr+" more than once")
@@ -84,6 +86,7 @@ func TestCloseEndsLeasesAndWaits(t *testing.T) {
 	l := open(t, dial(t, srv.Addr()), redsynclock.WithObserver(events.Observe), redsynclock.WithBackoff(time.Hour, time.Hour))
 	lease := hold(t, l, "local")
 	hold(t, open(t, dial(t, srv.Addr())), "remote")
+
 	errs := make(chan error)
 	for _, key := range []string{"local", "remote"} {
 		go func() {
@@ -102,6 +105,7 @@ func TestCloseEndsLeasesAndWaits(t *testing.T) {
 	assert.ErrorIs(t, context.Cause(lease.Context()), lock.ErrLost)
 	assert.Equal(t, []lock.Event{lock.Lost{Key: "local", Fence: lease.Fence(), Err: lock.ErrExpired}}, events.All())
 	assert.NotEmpty(t, srv.Keys(prefix+"local"), "the holder may still be running")
+
 	_, err := l.Acquire(t.Context(), "other", lock.Options{})
 	assert.ErrorIs(t, err, lock.ErrUnavailable)
 }

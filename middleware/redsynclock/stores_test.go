@@ -41,6 +41,7 @@ func TestLocksAndStoresReportEachProblemOnce(t *testing.T) {
 			var events guardtest.Events
 			l := open(t, clients, redsynclock.WithObserver(events.Observe))
 			pod := paymentsPod(t, l)
+
 			require.Equal(t, http.StatusOK, post(pod, "/", "before").Code)
 			if warnings := guardtest.Of[lock.Degraded](&events); assert.Len(t, warnings, 1) {
 				assert.Regexp(t, "^redsynclock: .*volatile-lru", warnings[0].Err.Error())
@@ -51,12 +52,14 @@ func TestLocksAndStoresReportEachProblemOnce(t *testing.T) {
 			}
 			require.Equal(t, http.StatusServiceUnavailable, post(pod, "/", "during").Code)
 			require.ErrorIs(t, lockOnce(t, l, "other"), lock.ErrUnavailable)
+
 			for _, srv := range servers[:tt.killed] {
 				srv.Restart()
 			}
 			require.Eventually(t, func() bool {
 				return post(pod, "/", "after").Code == http.StatusOK && len(guardtest.Of[lock.BackendRecovered](&events)) >= tt.killed
 			}, patience, 50*time.Millisecond)
+
 			assert.Len(t, guardtest.Of[lock.BackendRecovered](&events), tt.killed)
 			failures := guardtest.Of[lock.BackendFailed](&events)
 			assert.Len(t, failures, tt.killed)

@@ -56,6 +56,7 @@ func testTopology(t *testing.T, servers []*redistest.Server, direct redis.Univer
 		for _, srv := range servers {
 			proxies[srv.Addr()] = redistest.NewProxy(t, srv.Addr())
 		}
+
 		client := connect(func(ctx context.Context, network, addr string) (net.Conn, error) {
 			if proxy, ok := proxies[addr]; ok {
 				addr = proxy.Addr()
@@ -63,11 +64,13 @@ func testTopology(t *testing.T, servers []*redistest.Server, direct redis.Univer
 			return new(net.Dialer).DialContext(ctx, network, addr)
 		})
 		t.Cleanup(func() { _ = client.Close() })
+
 		cut := func(on bool) {
 			for _, proxy := range proxies {
 				proxy.BlackHole(on)
 			}
 		}
+
 		prefix := rand.Text()
 		return locktest.Fixture{
 			Locker:    open(t, []redis.UniversalClient{client}, redsynclock.WithPrefix(prefix)),

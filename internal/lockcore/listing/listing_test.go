@@ -20,6 +20,7 @@ func TestPagesContainEachNameOnce(t *testing.T) {
 		for range rng.IntN(50) {
 			names = append(names, strconv.Itoa(rng.IntN(40)))
 		}
+
 		q := lock.Query{Limit: 1 + rng.IntN(10)}
 		for more := true; more; more = q.Cursor != "" {
 			pager := listing.NewPager(q)
@@ -30,6 +31,7 @@ func TestPagesContainEachNameOnce(t *testing.T) {
 			require.LessOrEqual(t, len(page), q.Limit)
 			got, q.Cursor = append(got, page...), next
 		}
+
 		slices.Sort(names)
 		require.Equal(t, slices.Compact(names), got)
 	}
@@ -44,6 +46,7 @@ func TestReadMajority(t *testing.T) {
 		}
 		return m, nil
 	}
+
 	got, err := listing.ReadMajority([]member{
 		{"held": {Token: "a", Fence: 9}, "split": {Token: "b"}},
 		{"held": {Token: "a", Fence: 7}, "split": {Token: "c"}},

@@ -57,6 +57,7 @@ func TestCallersBecomeTheHeadInOrderOfArrival(t *testing.T) {
 			waiters = append(waiters, enter(t.Context(), &q, i+1, time.Hour))
 			require.Equal(t, i+2, q.Ahead("key"))
 		}
+
 		for i, w := range waiters {
 			require.True(t, w.done)
 			require.NoError(t, w.err)
@@ -66,11 +67,13 @@ func TestCallersBecomeTheHeadInOrderOfArrival(t *testing.T) {
 			head, ok := q.Head("key")
 			require.True(t, ok)
 			require.Equal(t, i, head)
+
 			w.turn.Pass()
 			w.turn.Pass() // must not remove the next head
 			w.turn.Fail(errBackend)
 			synctest.Wait()
 		}
+
 		require.Empty(t, q.Keys())
 		require.Zero(t, q.Ahead("key"))
 		_, ok := q.Head("key")
@@ -126,6 +129,7 @@ func TestCallerLeavesOnceIfItsDeadlineAndWaitEndTogether(t *testing.T) {
 			ctx, cancel := context.WithTimeoutCause(t.Context(), time.Second, errCancelled)
 			defer cancel()
 			w := enter(ctx, &q, 1, time.Second)
+
 			time.Sleep(time.Second)
 			synctest.Wait()
 			require.True(t, w.done)
@@ -145,6 +149,7 @@ func TestFailEndsTheWaitOfAllCallers(t *testing.T) {
 		for i := range 3 {
 			waiters = append(waiters, enter(t.Context(), &q, i+1, time.Hour))
 		}
+
 		head.turn.Fail(errBackend)
 		require.Empty(t, q.Keys())
 
@@ -155,6 +160,7 @@ func TestFailEndsTheWaitOfAllCallers(t *testing.T) {
 			require.Equal(t, errBackend, w.err)
 			require.Nil(t, w.turn)
 		}
+
 		head.turn.Fail(errBackend)
 		head.turn.Pass()
 		require.Equal(t, 1, q.Ahead("key"))
@@ -174,6 +180,7 @@ func TestCallerThatLeavesDuringPassDoesNotBlockTheNext(t *testing.T) {
 		if round%2 == 0 {
 			wait = time.Nanosecond
 		}
+
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			turn, err := q.Enter(ctx, "key", 1, wait, 2)
@@ -190,6 +197,7 @@ func TestCallerThatLeavesDuringPassDoesNotBlockTheNext(t *testing.T) {
 		for round%4 > 1 && q.Ahead("key") < 2 {
 			runtime.Gosched()
 		}
+
 		wg.Go(head.Pass)
 		wg.Go(func() { cancel(errCancelled) })
 		wg.Wait()
@@ -208,13 +216,16 @@ func TestQuitEndsWaitsButDoesNotAffectTheHead(t *testing.T) {
 		}}
 		first, second, third := enter(t.Context(), &q, 1, 0), enter(t.Context(), &q, 2, time.Hour), enter(t.Context(), &q, 3, time.Hour)
 		require.True(t, first.done)
+
 		close(quit)
 		synctest.Wait()
 		require.True(t, second.done)
 		require.Equal(t, turn.ErrQuit, second.err)
 		require.False(t, third.done)
+
 		late := enter(t.Context(), &q, 4, time.Hour)
 		require.Equal(t, turn.ErrQuit, late.err)
+
 		first.turn.Pass()
 		synctest.Wait()
 		require.NoError(t, third.err)
@@ -241,6 +252,7 @@ func TestJoinPassesEachEarlierCallerToRefuse(t *testing.T) {
 			}
 			return nil
 		}
+
 		head, err := q.Join("key", 0, 0, 0, refuse)
 		require.NoError(t, err)
 		require.NoError(t, head.Wait(t.Context(), 0))
@@ -263,6 +275,7 @@ func TestJoinPassesEachEarlierCallerToRefuse(t *testing.T) {
 			require.Equal(t, []int{0, 1, 2}, seen)
 			require.Equal(t, tt.want == nil, third != nil)
 		}
+
 		for _, wait := range []time.Duration{0, time.Hour} {
 			seen = nil
 			_, err = q.Join("key", 4, wait, 3, refuse)
