@@ -27,10 +27,12 @@ func TestCostLimitsAndUsage(t *testing.T) {
 	args := strings.Fields("-cost-per-month 2 -service-cost-per-month 0.50 -tokens-per-month 1000000")
 	_, err := parseConfig(args, os.Getenv)
 	require.ErrorContains(t, err, "requires -prices")
+
 	c, err := parseConfig(append(args, "-prices", "prices.csv"), os.Getenv)
 	require.NoError(t, err)
 	locks := sitetest.OpenLocks(t, redistest.Start(t))
 	h := newHandler(t, locks, demomodel.Model{}, c)
+
 	ask := func(model string, maxTokens int) string {
 		body := fmt.Sprintf(`{"model":%q,"max_tokens":%d,"messages":[{"role":"user","content":"hi"}]}`, model, maxTokens)
 		return do(h, http.MethodPost, "/v1/chat/completions", body, chatapi.UserHeader, "ann").Body.String()
@@ -48,6 +50,7 @@ func TestCostLimitsAndUsage(t *testing.T) {
 	assert.Equal(t, fmt.Sprintf("[%v,%d,%d]", tokens.Get("total_tokens"), cost, 2_000_000-cost),
 		gjson.Get(usage("ann"), "[tokens.used,cost_micros.used,cost_micros.left]").Raw)
 	assert.JSONEq(t, `{"used":0,"left":2000000,"reset_seconds":0}`, gjson.Get(usage("bob"), "cost_micros").Raw)
+
 	require.NoError(t, locks.Close())
 	assert.Contains(t, usage("ann"), `"unavailable"`)
 }
@@ -66,6 +69,7 @@ func remainingQuota(t *testing.T, base, user string) (s remaining) {
 	c := call{user: user, session: "remaining", prompt: "how much is left?", maxTokens: 1 << 49}
 	a := c.send(t, base)
 	requireOverQuota(t, a, middleware.InsufficientQuota)
+
 	var err error
 	s.tokens, err = strconv.ParseInt(a.header.Get("X-Ratelimit-Remaining-Tokens"), 10, 64)
 	require.NoError(t, err)
@@ -85,6 +89,7 @@ func requireOverQuota(t *testing.T, a response, reason middleware.Reason) {
 	require.NotEmpty(t, a.header.Get("Ratelimit-Policy"))
 	require.NotEmpty(t, a.header.Get("Ratelimit"))
 	require.Empty(t, a.role)
+
 	switch {
 	case reason == middleware.InsufficientQuota:
 		require.Equal(t, "false", a.header.Get("X-Should-Retry"))
@@ -111,6 +116,7 @@ func TestLimitsArePerUser(t *testing.T) {
 			require.NoError(t, err)
 			t.Cleanup(embedded.Close)
 			bases := servePods(t, 2, embedded.Addr(), demomodel.Model{Delay: time.Hour}, quotaConfig(l))
+
 			for _, user := range []string{"alice", "bob"} {
 				for i := range n + 2 {
 					c := call{user: user, session: fmt.Sprint(i), prompt: strings.Repeat("four", 100), maxTokens: 1}
@@ -158,8 +164,10 @@ func TestChargeWhenTheUpstreamFails(t *testing.T) {
 		{"aborted before the first token", 200, "text/event-stream", "", true, estimateTokens(prompt)},
 		{"aborted after the usage", 200, "text/event-stream", token + `data: {"choices":[],"usage":{"total_tokens":42}}` + "\n\n", true, 42},
 	}
+
 	const tokens = 1_000_000
 	addr := redistest.Start(t).Addr()
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			up := serveTest(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -172,6 +180,7 @@ func TestChargeWhenTheUpstreamFails(t *testing.T) {
 				}
 			}))
 			base := servePods(t, 1, addr, newRelay(t, up, ""), quotaConfig(limits{concurrent: 1, tokensPerMonth: tokens}))[0]
+
 			for i := range 3 {
 				c := call{user: tt.name, session: fmt.Sprint(i), prompt: prompt, stream: true}
 				a := c.send(t, base)
@@ -185,20 +194,25 @@ func TestChargeWhenTheUpstreamFails(t *testing.T) {
 func TestQuotaRejectsQueuedLeaderAndFollower(t *testing.T) {
 	t.Parallel()
 	srv, model, pods := startService(t, 2, "-wait", "1m", "-requests-per-minute", "2")
+
 	one := call{user: "alice", session: "s", prompt: "one"}
 	first := one.start(t, pods[0].url)
 	run := model.next(t)
+
 	two := call{user: "alice", session: "s", prompt: "two"}
 	queued := two.start(t, pods[0].url)
 	awaitQueue(t, srv)
 	joined := two.start(t, pods[1].url)
 	awaitFollowers(t, srv, 1)
+
 	elsewhere := call{user: "alice", session: "other", prompt: "three"}
 	second := elsewhere.start(t, pods[1].url)
 	model.next(t).finish(t)
 	requireOK(t, receive(t, second))
+
 	late := call{user: "alice", session: "s", prompt: "four"}
 	requireOverQuota(t, receive(t, late.start(t, pods[0].url)), middleware.RateLimited)
+
 	run.finish(t)
 	requireOK(t, receive(t, first))
 	requireOverQuota(t, receive(t, queued), middleware.RateLimited)
@@ -216,6 +230,7 @@ func TestTokenLimitUsesTheUsageOfTheUpstream(t *testing.T) {
 	const tokens = 1_000_000
 	upstreamLimits := map[string]string{"X-Ratelimit-Limit-Tokens": "7", "X-Ratelimit-Remaining-Tokens": "7", "X-Ratelimit-Reset-Tokens": "7ms"}
 	bodies := make(chan string, 1)
+
 	relay := newRelay(t, serveTest(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		bodies <- string(body)
@@ -223,12 +238,14 @@ func TestTokenLimitUsesTheUsageOfTheUpstream(t *testing.T) {
 			w.Header().Set(name, value)
 		}
 		w.Header().Set("X-Ratelimit-Remaining-Requests", "7")
+
 		events := ": ping\n" + tokenEvent + finishEvent
 		if gjson.GetBytes(body, "stream_options.include_usage").Bool() {
 			events = strings.ReplaceAll(events, "]}", `],"usage":null}`) + `data: {"choices":[],"usage":{"total_tokens":3}}` + "\n\n"
 		}
 		fixedStream(events+doneEvent, false)(w, r)
 	})), "")
+
 	addr := redistest.Start(t).Addr()
 	send := func(l limits) (base string, a response) {
 		base = servePods(t, 1, addr, relay, quotaConfig(l))[0]

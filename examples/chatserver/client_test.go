@@ -152,6 +152,7 @@ func readAnswer(a response, stream bool) (text, id string, complete bool) {
 		answer := gjson.Parse(a.body)
 		return answer.Get("choices.0.message.content").String(), answer.Get("id").String(), answer.Get("choices.0.finish_reason").String() == "stop"
 	}
+
 	body, complete := strings.CutSuffix(a.body, "data: [DONE]\n\n")
 	for event := range strings.SplitSeq(body, "\n\n") {
 		chunk := gjson.Parse(strings.TrimPrefix(event, "data: "))

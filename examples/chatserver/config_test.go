@@ -27,6 +27,7 @@ func TestParseConfig(t *testing.T) {
 		}
 		return ""
 	}
+
 	tests := []struct {
 		args string
 		got  func(config) any
@@ -60,6 +61,7 @@ func TestParseConfig(t *testing.T) {
 		{up + " -api-key=", func(c config) any { return c.apiKey }, "sk-env"},
 		{up + " -api-key='sk-flag'", func(c config) any { return c.apiKey }, "sk-flag"},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.args, func(t *testing.T) {
 			c, err := parseConfig(strings.Fields(tt.args), env)
@@ -107,6 +109,7 @@ func TestParseConfigErrors(t *testing.T) {
 		{"-api-key=secret", "-api-key requires -upstream"},
 		{up + " -api-key=sécret", "the API key contains a space or an invalid character: check -api-key and OPENAI_API_KEY"},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.args, func(t *testing.T) {
 			_, err := parseConfig(strings.Fields(tt.args), noEnv)
@@ -123,6 +126,7 @@ func TestLimitFlags(t *testing.T) {
 		"-tokens-per-month":    func(c config) int64 { return c.limits.tokensPerMonth },
 		"-max-concurrent":      func(c config) int64 { return c.limits.concurrent },
 	}
+
 	for name, got := range flags {
 		for value, want := range map[string]int64{"0": 0, "1": 1, "1000000": 1_000_000, "999999999999999": 999_999_999_999_999} {
 			c, err := parseConfig([]string{name, value}, noEnv)
@@ -130,11 +134,13 @@ func TestLimitFlags(t *testing.T) {
 			assert.Equal(t, want, got(c), name)
 			assert.Len(t, c.limits.enabled(), int(min(want, 1)), name)
 		}
+
 		for _, value := range []string{"", "-1", "0.5", "1e6", "ten", "1000000000000000", "99999999999999999999"} {
 			_, err := parseConfig([]string{name, value}, noEnv)
 			require.EqualError(t, err, fmt.Sprintf("invalid value %q for flag %s: must be 0 for no limit, or a whole number from 1 to 999999999999999", value, name))
 		}
 	}
+
 	c, err := parseConfig(strings.Fields("-requests-per-minute 1 -tokens-per-minute 2 -tokens-per-month 3 -max-concurrent 4 -policy reject -fallback open -replay 0"), noEnv)
 	require.NoError(t, err)
 	assert.Equal(t, limits{1, 2, 3, 4}, c.limits)

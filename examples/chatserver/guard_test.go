@@ -25,6 +25,7 @@ func TestSessionKey(t *testing.T) {
 		require.NoError(t, err)
 		return k
 	}
+
 	tests := []struct{ name, key, want string }{
 		{"no user and no session", key(`{}`), "address%3A192.0.2.1:default"},
 		{"the user header has priority", key(`{"user":"bob"}`, "X-User-ID", "alice", "Authorization", "Bearer t"), "header%3Aalice:default"},
@@ -34,9 +35,11 @@ func TestSessionKey(t *testing.T) {
 		{"nulls", key(`{"user":null,"metadata":null}`), "address%3A192.0.2.1:default"},
 		{"colon in the user", key(`{}`, "X-User-ID", "a:b", "X-Session-ID", "c"), "header%3Aa%253Ab:c"},
 	}
+
 	for _, tt := range tests {
 		assert.Equal(t, tt.want, tt.key, tt.name)
 	}
+
 	token := key(`{"user":"bob"}`, "Authorization", "Bearer sk-secret")
 	assert.Regexp(t, `^token%3A[0-9a-f]{64}:default$`, token)
 }
@@ -63,17 +66,20 @@ func TestPodsAnswerASessionSequentially(t *testing.T) {
 		n = 100 // On a busy machine, Redis needs more than the default timeout for this burst.
 	}
 	srv, model, pods := startService(t, 3, "-wait", "1m")
+
 	pending := make(map[call]<-chan response)
 	for i := range n {
 		c := call{user: "alice", session: "s", prompt: fmt.Sprint("message ", i), stream: i%2 == 0}
 		pending[c] = c.start(t, pods[i%len(pods)].url)
 	}
+
 	for range n {
 		run := model.next(t)
 		run.finish(t)
 		a := receive(t, pending[run.call])
 		requireAnswered(t, run.call, a, a.role)
 	}
+
 	model.requireRuns(t, n)
 	require.Eventually(t, func() bool { return len(srv.Keys("reqlock:*:lock")) == 0 }, 5*time.Second, time.Millisecond)
 }
@@ -87,11 +93,13 @@ func TestPolicies(t *testing.T) {
 				srv, model, pods := startService(t, 2, "-policy", string(policy))
 				one := call{user: "alice", session: "s", prompt: "one", stream: stream}
 				two := call{user: "alice", session: "s", prompt: "two", stream: stream}
+
 				first := one.start(t, pods[0].url)
 				run := model.next(t)
 				run.say(t, "Well, ")
 				same := one.start(t, pods[1].url)
 				awaitFollowers(t, srv, 1)
+
 				second := two.start(t, pods[1].url)
 				switch policy {
 				case policyWait:
@@ -119,6 +127,7 @@ func TestPolicies(t *testing.T) {
 					requireAnswered(t, two, receive(t, second), "queued")
 					model.requireRuns(t, 2)
 				}
+
 				require.Eventually(t, func() bool { return len(srv.Keys("reqlock:*:lock")) == 0 }, 5*time.Second, 10*time.Millisecond)
 			})
 		}
@@ -181,6 +190,7 @@ func TestReplayFlags(t *testing.T) {
 				c := call{user: "alice" + key, prompt: "hello"}
 				first := c.sendKeyed(t, p.url, key)
 				requireAnswered(t, c, first, "leader")
+
 				if replayed {
 					require.Equal(t, first.body, c.awaitReplay(t, p.url, key).body)
 				}
@@ -202,13 +212,16 @@ func TestUpstreamSlotsAreSharedByPods(t *testing.T) {
 
 	srv, model, pods := startService(t, 2, "-upstream-slots", "1")
 	one, two := call{user: "alice", prompt: "one"}, call{user: "bob", prompt: "two"}
+
 	first := one.start(t, pods[0].url)
 	run := model.next(t)
+
 	second := two.start(t, pods[1].url)
 	require.Eventually(t, func() bool {
 		return srv.Client().ZLexCount(t.Context(), "reqlock:{upstream}:slots", "(q ", "(q!").Val() == 1
 	}, 20*time.Second, time.Millisecond)
 	require.Empty(t, model.runs)
+
 	run.finish(t)
 	model.next(t).finish(t)
 	requireAnswered(t, one, receive(t, first), "leader")

@@ -33,6 +33,7 @@ func TestStartFailsWithOneLine(t *testing.T) {
 	stopped := redistest.Start(t)
 	stopped.Kill()
 	withPassword := startRedisWithPassword(t)
+
 	tests := []struct {
 		name, args string
 		code       int
@@ -48,6 +49,7 @@ func TestStartFailsWithOneLine(t *testing.T) {
 		{"no password, with a fallback", "-fallback open -redis " + withPassword.Addr(), 1, "chatserver: cannot use Redis at " + withPassword.Addr() + ": NOAUTH "},
 		{"wrong password", "-redis redis://:hunter2@" + withPassword.Addr(), 1, "chatserver: cannot use Redis at " + withPassword.Addr() + ": WRONGPASS "},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			start := time.Now()
@@ -103,6 +105,7 @@ func TestStartPrintsTheConfiguration(t *testing.T) {
 		{"-fallback local", []string{"redis: embedded"}},
 		{"-redis redis://:secret@" + srv.Addr() + " -upstream http://127.0.0.1:1/v1 -api-key sk-secret", []string{"model: upstream http://127.0.0.1:1/v1", "redis: " + srv.Addr()}},
 	}
+
 	for _, tt := range tests {
 		p := startPod(t, strings.Fields(tt.args)...)
 		for _, want := range tt.want {

@@ -32,12 +32,14 @@ func TestOutageIsReported(t *testing.T) {
 		assert.Regexp(t, `^[1-9]\d*$`, c.header.Get("Retry-After"))
 		assert.NotContains(t, c.body, srv.Addr())
 	}
+
 	awaitStatus := func(want string) {
 		t.Helper()
 		require.Eventually(t, func() bool { return gjson.Get(p.get(t, page.StatusPath), "redis").Str == want }, 20*time.Second, 20*time.Millisecond, want)
 	}
 	p.WaitFor("backend unavailable")
 	awaitStatus("away")
+
 	srv.Restart()
 	awaitStatus("kept_back")
 	assert.NotContains(t, p.Output(), page.StatusPath, "status polls are logged")
@@ -61,6 +63,7 @@ func TestFallbackServesWithoutRedis(t *testing.T) {
 	for _, f := range []fallback{fallbackLocal, fallbackOpen} {
 		p := startPod(t, "-redis", srv.Addr(), "-model-delay", "1h", "-wait", "0", "-fallback", string(f))
 		p.WaitFor("cannot use Redis yet")
+
 		call{user: "alice", prompt: "one"}.open(t, p.url)
 		second := call{user: "alice", prompt: "two"}
 		if f == fallbackOpen {
@@ -98,11 +101,13 @@ func TestLimitsDuringAnOutage(t *testing.T) {
 		{"-fallback open -tokens-per-month 100000", []int{503, 503}},
 		{"-fallback open", []int{200, 200, 200}},
 	}
+
 	srv := redistest.Start(t)
 	pods := make([]*pod, len(tests))
 	for i, tt := range tests {
 		pods[i] = startPod(t, append(strings.Fields(tt.args), "-redis", srv.Addr(), "-model-delay", "0")...)
 	}
+
 	srv.Kill()
 	for i, tt := range tests {
 		t.Run(tt.args, func(t *testing.T) {
@@ -128,6 +133,7 @@ func TestStopDuringAnOutage(t *testing.T) {
 		t.Run(string(f), func(t *testing.T) {
 			srv := redistest.Start(t)
 			p := startPod(t, "-redis", srv.Addr(), "-model-delay", "1h", "-fallback", string(f))
+
 			srv.Kill()
 			start := time.Now()
 			a := sendStop(t, p.url, "s", "alice")
@@ -136,6 +142,7 @@ func TestStopDuringAnOutage(t *testing.T) {
 			requireError(t, a.body, "server_error", "unavailable")
 			assert.Equal(t, "1", a.header.Get("Retry-After"))
 			assert.NotContains(t, a.body, srv.Addr())
+
 			if f == fallbackLocal {
 				answer := call{user: "alice", session: "s"}.open(t, p.url)
 				requireStopResult(t, sendStop(t, p.url, "s", "alice"), true)

@@ -76,6 +76,7 @@ func (l *answerLog) add(t *testing.T, c call, key, id string) {
 	if earlier, ok := l.ids[key]; ok {
 		assert.Equal(t, earlier, id, "two answers for Idempotency-Key %s", key)
 	}
+
 	l.calls[id] = c
 	if key != "" {
 		l.ids[key] = id
@@ -93,6 +94,7 @@ func TestRandomTrafficWithAllFeatures(t *testing.T) {
 			c.policy, c.wait = policy, 500*time.Millisecond
 			bases := servePods(t, 3, redistest.Start(t).Addr(), model, c)
 			answers := answerLog{calls: make(map[string]call), ids: make(map[string]string)}
+
 			ctx, stop := context.WithCancel(t.Context())
 			defer stop()
 			var all sync.WaitGroup
@@ -104,10 +106,12 @@ func TestRandomTrafficWithAllFeatures(t *testing.T) {
 					}
 				})
 			}
+
 			time.Sleep(randomTime)
 			assert.Eventually(t, func() bool { return answers.joined.Load() && answers.interrupted.Load() }, 20*time.Second, 10*time.Millisecond, "no join or no interrupt")
 			stop()
 			all.Wait()
+
 			assert.Eventually(t, func() bool { return model.running() == 0 }, 5*time.Second, time.Millisecond, "an abandoned answer is still running")
 			assert.Zero(t, model.overlaps)
 			for user := range 3 {
@@ -115,6 +119,7 @@ func TestRandomTrafficWithAllFeatures(t *testing.T) {
 					return remainingQuota(t, bases[user], fmt.Sprint("user", user)).slots == slots
 				}, 5*time.Second, 10*time.Millisecond, "a slot has leaked")
 			}
+
 			t.Logf("%d answers, %d with an Idempotency-Key", len(answers.calls), len(answers.ids))
 			for key, want := range answers.ids {
 				c := answers.calls[want]
@@ -132,10 +137,12 @@ func sendRandom(ctx context.Context, t *testing.T, rng *rand.Rand, client *http.
 		key = fmt.Sprintf(`"%s, %s, %s, %v, %d"`, c.user, c.session, c.prompt, c.stream, rng.IntN(20))
 		req.Header.Set("Idempotency-Key", key)
 	}
+
 	if rng.IntN(32) == 0 {
 		a := sendStop(t, base, c.session, c.user)
 		assert.Equal(t, http.StatusOK, a.status, a.body)
 	}
+
 	ctx, disconnect := context.WithCancel(ctx)
 	defer disconnect()
 	if rng.IntN(4) == 0 {
@@ -145,12 +152,14 @@ func sendRandom(ctx context.Context, t *testing.T, rng *rand.Rand, client *http.
 	if ctx.Err() != nil {
 		return
 	}
+
 	if a.role == "joined" {
 		answers.joined.Store(true)
 	}
 	if strings.Contains(a.body, `"code":"interrupted"`) {
 		answers.interrupted.Store(true)
 	}
+
 	switch code := gjson.Get(a.body, "error.code").String(); {
 	case a.status == http.StatusConflict:
 		assert.Contains(t, []string{"interrupted", "in_progress", "cut_short", "outcome_unknown"}, code)

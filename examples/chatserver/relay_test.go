@@ -51,6 +51,7 @@ func TestRelayForwardsTheBodyAndSelectedHeaders(t *testing.T) {
 			w.Header().Set("Set-Cookie", "upstream=1")
 			fmt.Fprint(w, `{"choices":[{"message":{"content":"hi"},"finish_reason":"stop"}]}`)
 		})
+
 		const sent = ` {"model":"gpt-4o", "unknown":[1.0], "messages":[] }`
 		a := roundTrip(t, newRequest(t, "POST", base+"/v1/chat/completions", sent,
 			"Content-Type", "application/x-www-form-urlencoded", "Authorization", "Bearer sk-theirs", "Cookie", "c=1", "X-User-ID", "alice", "X-Session-ID", "s"))
@@ -60,6 +61,7 @@ func TestRelayForwardsTheBodyAndSelectedHeaders(t *testing.T) {
 		assert.Equal(t, "3", a.header.Get("Openai-Processing-Ms"))
 		assert.Equal(t, "req_1", a.header.Get("X-Request-Id"))
 		assert.Empty(t, a.header.Get("Set-Cookie"))
+
 		assert.Equal(t, "/v1/chat/completions", got.URL.Path)
 		assert.Equal(t, sent, body)
 		assert.Equal(t, "application/json", got.Header.Get("Content-Type"))
@@ -115,6 +117,7 @@ func TestUpstreamGetsTheTokenLimitUnderANameThatItAccepts(t *testing.T) {
 					fmt.Fprint(w, `{}`)
 				}
 			})
+
 			bodyWith := func(limit string) string {
 				return fmt.Sprintf(`{"model":%q,%s,"messages":[{"role":"user","content":"a < b"}]}`, tt.model, limit)
 			}
@@ -158,6 +161,7 @@ func TestUpstreamErrors(t *testing.T) {
 		{"redirect", 307, ``, 502, "upstream_failed", "307 Temporary Redirect"},
 		{"invalid API key", 401, `{"error":{"message":"Incorrect API key provided: sk-ou*s"}}`, 401, "invalid_api_key", "this server's API key"},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			calls := 0
@@ -168,6 +172,7 @@ func TestUpstreamErrors(t *testing.T) {
 				w.WriteHeader(tt.status)
 				fmt.Fprint(w, tt.body)
 			})
+
 			c := call{user: "alice", stream: true}.send(t, base)
 			assert.Equal(t, tt.want, c.status)
 			assert.Equal(t, tt.code, gjson.Get(c.body, "error.code").String(), c.body)
@@ -272,11 +277,13 @@ func TestEndOfUpstreamStream(t *testing.T) {
 		{name: "aborted in a line", events: tokenEvent + `data: {"choices":[{"delta":{"content":"partial`, abort: true},
 		{name: "aborted in an event", events: tokenEvent + `data: {"choices":[]}` + "\n", abort: true},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			relay := newRelay(t, serveTest(t, fixedStream(tt.events, tt.abort)), "")
 			base := serveTest(t, newHandler(t, memlock.New(), relay, config{replay: time.Minute}))
 			c := call{user: "alice", stream: true}
+
 			first := c.sendKeyed(t, base, "k")
 			want := strings.ReplaceAll(tt.events, "\r\r", "\r\r\n") // WithResume turns an event's final CR into the equivalent CRLF.
 			if tt.delivered {
@@ -287,6 +294,7 @@ func TestEndOfUpstreamStream(t *testing.T) {
 				assert.Equal(t, tt.events != "", strings.HasPrefix(first.body, tokenEvent))
 				assert.NotContains(t, first.body, "partial")
 			}
+
 			if tt.replayed {
 				assert.Equal(t, want, c.awaitReplay(t, base, "k").body)
 			} else {
@@ -313,6 +321,7 @@ func TestUpstreamStreamIsShared(t *testing.T) {
 		h.Set("X-Request-Id", "req_1")
 		sendTokens(w, r, next)
 	})
+
 	var bodies []io.Reader
 	for _, role := range []string{"leader", "joined", "joined"} {
 		resp := call{user: "alice"}.open(t, base)
@@ -324,6 +333,7 @@ func TestUpstreamStreamIsShared(t *testing.T) {
 		assert.Equal(t, "no-cache", resp.Header.Get("Cache-Control"))
 		bodies = append(bodies, resp.Body)
 	}
+
 	for i := range 3 {
 		next <- struct{}{}
 		for _, body := range bodies {
@@ -333,6 +343,7 @@ func TestUpstreamStreamIsShared(t *testing.T) {
 			require.Equal(t, fmt.Sprintf("data: %d\n\n", i), string(event))
 		}
 	}
+
 	for _, body := range bodies {
 		rest, err := io.ReadAll(body)
 		require.NoError(t, err)
@@ -365,6 +376,7 @@ func TestDisconnectCancelsTheUpstreamRequest(t *testing.T) {
 				fmt.Fprint(w, `{}`)
 				return
 			}
+
 			if stream {
 				w.Header().Set("Content-Type", "text/event-stream")
 				_ = http.NewResponseController(w).Flush()
@@ -373,13 +385,16 @@ func TestDisconnectCancelsTheUpstreamRequest(t *testing.T) {
 			<-r.Context().Done()
 			cancelled <- struct{}{}
 		})
+
 		ctx, disconnect := context.WithCancel(t.Context())
 		defer disconnect()
 		first := startRequest(newClient(t), call{user: "alice", prompt: "first", stream: stream}.request(t, base).WithContext(ctx))
 		receive(t, started)
+
 		disconnect()
 		receive(t, cancelled)
 		receive(t, first)
+
 		second := call{user: "alice", prompt: "second"}.send(t, base)
 		assert.Equal(t, http.StatusOK, second.status)
 	}

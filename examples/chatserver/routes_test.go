@@ -40,6 +40,7 @@ func TestInvalidRequests(t *testing.T) {
 		{"POST", "/v1/chat/completions", `{"metadata":{"session_id":[]},` + hello[1:], 400, "no_key", ""},
 		{"POST", "/v1/chat/completions", `{"x":"` + strings.Repeat("x", chatapi.MaxLargeBody) + `"}`, 413, "body_too_large", ""},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.method+tt.path+tt.body[:min(len(tt.body), 40)], func(t *testing.T) {
 			w := do(h, tt.method, tt.path, tt.body)
@@ -49,6 +50,7 @@ func TestInvalidRequests(t *testing.T) {
 			assert.Equal(t, tt.param, gjson.Get(w.Body.String(), "error.param").String())
 		})
 	}
+
 	assert.Equal(t, http.StatusOK, do(h, "POST", "/v1/chat/completions", hello).Code)
 }
 
@@ -62,6 +64,7 @@ func TestBodyEncodings(t *testing.T) {
 		require.NoError(t, zw.Close())
 		return b.String()
 	}
+
 	tests := []struct {
 		name, encoding, body string
 		status               int
@@ -76,6 +79,7 @@ func TestBodyEncodings(t *testing.T) {
 		{"Latin-1", "", strings.Replace(text, "é", "\xe9", 1), 400, "Latin-1"},
 		{"UTF-16", "", "\xff\xfe{\x00}\x00", 400, "UTF-16"},
 	}
+
 	h := memoryHandler(t, demomodel.Model{}, 0)
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

@@ -118,6 +118,7 @@ func TestOnlyStalledReadersAreDisconnected(t *testing.T) {
 		})
 		s := servePipes(t, router)
 		const head = "POST / HTTP/1.1\r\nHost: x\r\n"
+
 		s.dial(head + "\r\n")
 		require.ErrorIs(t, <-written, os.ErrDeadlineExceeded)
 
@@ -176,6 +177,7 @@ func TestBusyBrowserCanReadTheErrorEvent(t *testing.T) {
 		}))
 		c := call{user: "alice", stream: true}
 		leader, follower := s.start(c), s.start(c)
+
 		do(h, "POST", "/v1/sessions/default/stop", "", chatapi.UserHeader, "alice")
 		time.Sleep(3 * time.Second)
 		assert.Zero(t, len(leader)+len(follower), "a connection was closed too early")
@@ -222,6 +224,7 @@ func TestShutdownLetsAnswersFinish(t *testing.T) {
 		pending := c.start(t, pods[i].url)
 		run := model.next(t)
 		run.say(t, "Well, ")
+
 		signal()
 		pods[i].WaitFor("shutting down")
 		run.finish(t)

@@ -105,6 +105,7 @@ func servePods(t *testing.T, n int, addr string, b backend, c config) (bases []s
 		require.NoError(t, err)
 		t.Cleanup(func() { _ = locks.Close() })
 		bases = append(bases, serveTest(t, newHandler(t, locks, b, c)))
+
 		lease, err := locks.Acquire(t.Context(), "first", lock.Options{Wait: time.Second, Work: "first"})
 		require.NoError(t, err)
 		require.NoError(t, lease.Release(t.Context()))
@@ -187,6 +188,7 @@ func startService(t *testing.T, n int, flags ...string) (*redistest.Server, *man
 	srv := redistest.Start(t)
 	m := &manualModel{runs: make(chan *manualRun, 100), live: make(map[string][]*manualRun)}
 	args := append([]string{"-redis", srv.Addr(), "-upstream", serveTest(t, m)}, flags...)
+
 	pods := make([]*pod, n)
 	for i := range pods {
 		pods[i] = startPod(t, args...)
@@ -195,6 +197,7 @@ func startService(t *testing.T, n int, flags ...string) (*redistest.Server, *man
 		requireOK(t, receive(t, warmUp))
 	}
 	awaitSubscribers(t, srv.Client(), n)
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.begun = 0
@@ -207,6 +210,7 @@ func (m *manualModel) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		chatapi.WriteError(w, apiErr)
 		return
 	}
+
 	run := &manualRun{
 		call: call{
 			user: r.Header.Get(chatapi.UserHeader), session: r.Header.Get(chatapi.SessionHeader),
@@ -217,6 +221,7 @@ func (m *manualModel) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	m.begin(r.Context(), run)
 	m.runs <- run
+
 	var events *chatapi.Stream
 	text := ""
 	for {
@@ -260,6 +265,7 @@ func (m *manualModel) begin(ctx context.Context, run *manualRun) {
 	m.begun++
 	others := slices.Clone(m.live[run.key()])
 	m.live[run.key()] = append(m.live[run.key()], run)
+
 	for _, other := range others {
 		m.mu.Unlock()
 		select {

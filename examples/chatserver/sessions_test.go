@@ -30,6 +30,7 @@ func TestStopFromAnotherPod(t *testing.T) {
 			leader := c.start(t, pods[0].url)
 			run := model.next(t)
 			run.say(t, "Well, ")
+
 			follower := c.start(t, pods[1].url)
 			awaitFollowers(t, srv, 1)
 			next := call{user: "alice", session: "a/b", prompt: "something else"}
@@ -39,13 +40,16 @@ func TestStopFromAnotherPod(t *testing.T) {
 			for _, other := range []string{"bob", ""} {
 				requireStopResult(t, sendStop(t, pods[2].url, "a%2Fb", other), false)
 			}
+
 			requireStopResult(t, sendStop(t, pods[2].url, "a%2Fb", "alice"), true)
 			for _, answer := range []<-chan response{leader, follower} {
 				requireStopped(t, receive(t, answer), stream)
 			}
 			receive(t, run.over)
+
 			model.next(t).finish(t)
 			requireAnswered(t, next, receive(t, waiting), "queued")
+
 			require.Eventually(t, func() bool {
 				return sendStop(t, pods[2].url, "a%2Fb", "alice").body == `{"stopped":false}`
 			}, 5*time.Second, 10*time.Millisecond)
@@ -68,14 +72,18 @@ func TestNamedStopEndsOnlyItsMessage(t *testing.T) {
 			stop := func(key string) string {
 				return roundTrip(t, newRequest(t, "POST", pods[1].url+"/v1/sessions/s/stop?message="+key, "", chatapi.UserHeader, "alice")).body
 			}
+
 			running := start("running")
 			model.next(t).say(t, "Well, ")
+
 			waiting := start("waiting")
 			awaitQueue(t, srv)
 			stop("waiting")
 			requireConflict(t, receive(t, waiting), "interrupted")
+
 			require.Equal(t, `{"stopped":false}`, stop("late"))
 			requireConflict(t, receive(t, start("late")), "interrupted")
+
 			require.Equal(t, `{"stopped":true}`, stop("running"))
 			requireStopped(t, receive(t, running), stream)
 
@@ -122,6 +130,7 @@ func TestStopKeepsACompleteAnswer(t *testing.T) {
 			c := call{user: "alice", session: "s", prompt: "hello"}
 			pending := c.start(t, serveTest(t, h))
 			receive(t, model.answered)
+
 			w := do(h, "POST", "/v1/sessions/s/stop", "", "X-User-ID", "alice")
 			require.Equal(t, `{"stopped":true}`, w.Body.String())
 			requireAnswered(t, c, receive(t, pending), "leader")
@@ -158,6 +167,7 @@ func TestStopAffectsOnlyTheCallersSession(t *testing.T) {
 		{"user twice", body("bob"), []string{"X-Session-ID", "s"}, "s", `{"user":"bob","user":"bob"}`, false, 400},
 		{"too large", body("bob"), []string{"X-Session-ID", "s"}, "s", `{"user":"` + strings.Repeat("x", chatapi.MaxLargeBody) + `"}`, false, 413},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			model := contextSpy{demomodel.Model{Delay: time.Hour}, make(chan context.Context, 1)}
@@ -166,11 +176,13 @@ func TestStopAffectsOnlyTheCallersSession(t *testing.T) {
 				r.RemoteAddr = "192.0.2.1:1234"
 				h.ServeHTTP(w, r)
 			}))
+
 			resp, err := newClient(t).Do(newRequest(t, "POST", base+"/v1/chat/completions", tt.body, tt.headers...))
 			require.NoError(t, err)
 			defer resp.Body.Close()
 			require.Equal(t, http.StatusOK, resp.StatusCode)
 			run := receive(t, model.runs)
+
 			w := do(h, "POST", "/v1/sessions/"+tt.session+"/stop", tt.stop, tt.headers...)
 			require.Equal(t, tt.status, w.Code, w.Body)
 			assert.Equal(t, "application/json", w.Header().Get("Content-Type"))
@@ -285,10 +297,12 @@ func TestOnlyResumableAnswersSurviveADisconnect(t *testing.T) {
 			if tt.key {
 				req.Header.Set("Idempotency-Key", "1")
 			}
+
 			var text strings.Builder
 			require.NoError(t, req.Write(&text))
 			conn := s.dial(text.String())
 			run := <-model.runs
+
 			require.NoError(t, conn.Close())
 			time.Sleep(5 * time.Second)
 			assert.Equal(t, tt.survives, run.Err() == nil, name)

@@ -62,6 +62,7 @@ func TestTwoProcessesPayOneOrderSequentially(t *testing.T) {
 				pods[i] = start(t, "-redis", srv.Addr(), "-locker", kind, "-redis-timeout", "500ms")
 				pods[i].WaitFor("waiting for Redis")
 			}
+
 			srv.Restart()
 			urls := []string{payURL(pods[0]), payURL(pods[1])}
 

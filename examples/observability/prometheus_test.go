@@ -77,6 +77,7 @@ func TestKilledPodFiresItsAlert(t *testing.T) {
 				d.keepSending(d.addrs[0], rand.Text)
 			}
 			d.await("sum(reqlock_held) == 15")
+
 			d.pods[0].Kill()
 			d.awaitAlert("ReqlockLeasesExpiring")
 			d.await("sum(reqlock_leases_expired_total) == 15")

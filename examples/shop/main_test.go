@@ -85,13 +85,16 @@ func TestWebhookProcessesEachEventOnce(t *testing.T) {
 		require.NoError(t, a.Err)
 		return a.StatusCode
 	}
+
 	const refunded = `{"id":"e1","type":"charge.refunded","charge":1}`
 	assert.Equal(t, 404, deliver("secret", refunded), "the charge does not exist yet")
+
 	_, err := pool.Exec(t.Context(), "INSERT INTO reqlock_shop.charges (order_id) VALUES (1)")
 	require.NoError(t, err)
 	assert.Equal(t, 401, deliver("wrong", refunded))
 	assert.Equal(t, 200, deliver("secret", refunded))
 	assert.Equal(t, 200, deliver("secret", refunded))
+
 	assert.Equal(t, 200, deliver("secret", `{"id":"e2","type":"other","charge":1}`))
 	assert.Equal(t, 400, deliver("secret", `{"id":"e3","charge":"x"}`))
 	assert.Equal(t, 1, count(t, pool, "reqlock_shop.refunds"))
@@ -101,6 +104,7 @@ func TestCancelledRequestStillWaitsForTheStandby(t *testing.T) {
 	db := pgtest.Start(t, "synchronous_standby_names=vanished", "synchronous_commit=local").URL("postgres")
 	pool := pgtest.Pool(t, db)
 	require.NoError(t, migrate(t.Context(), pool))
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	done := make(chan error, 1)
@@ -112,6 +116,7 @@ func TestCancelledRequestStillWaitsForTheStandby(t *testing.T) {
 	}()
 	const waiting = "pg_stat_activity WHERE wait_event = 'SyncRep'"
 	require.Eventually(t, func() bool { return count(t, pool, waiting) == 1 }, testkit.LongTimeout, 10*time.Millisecond)
+
 	cancel()
 	pgtest.Exec(t, db, "SELECT pg_cancel_backend(pid) FROM "+waiting) // in place of the standby's reply
 	require.NoError(t, <-done, "the context has cancelled the commit")

@@ -33,12 +33,14 @@ func BenchmarkStream(b *testing.B) {
 		_, _ = w.Write(last)
 	}
 	header := http.Header{"Content-Type": {"text/event-stream"}}
+
 	b.Run("unwrapped", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
 			run(discard{header})
 		}
 	})
+
 	for _, bench := range []struct {
 		name  string
 		strip bool
@@ -130,6 +132,7 @@ func TestMemoryIsBounded(t *testing.T) {
 		{"choices", jsonType, `{"choices":[` + strings.Repeat(`{"index":1},`, size/12) + `{}],` + usage},
 	} {
 		body := []byte(tt.body)
+
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
 		tokens := readTokens(tt.contentType, body)

@@ -96,6 +96,7 @@ func TestReadRequest(t *testing.T) {
 		{"no items", `{"model":"gpt-5","input":[]}`, R{Prompt: 1}},
 		{"space around", " \n{\"messages\" : [ {\"content\" : \"1234\"} ] , \"max_tokens\" : 3 }\n", R{Prompt: 1, Completion: 3, Limited: true}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			got, ok := modelapi.ReadRequest(post("/"), []byte(tt.body))
@@ -161,6 +162,7 @@ func TestOnlyChatStreamsAreChanged(t *testing.T) {
 		body := `{"stream":true,` + tt.members + `}`
 		require.Equal(t, tt.changed, withUsage(t, post(tt.path), body) != body, tt)
 	}
+
 	const body = `{"stream":true,"messages":[]}`
 	r := post("/ask")
 	r.Header.Set("Anthropic-Version", "2023-06-01")
@@ -214,6 +216,7 @@ func FuzzReadRequest(f *testing.F) {
 	}
 	f.Add([]byte(`{"model":"m"}`))
 	f.Add([]byte(`{"messages":[`))
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		r, ok := modelapi.ReadRequest(post("/"), body)
 		if !ok {
@@ -221,6 +224,7 @@ func FuzzReadRequest(f *testing.F) {
 			require.Equal(t, string(body), withUsage(t, post("/completions"), string(body)))
 			return
 		}
+
 		require.GreaterOrEqual(t, r.Prompt, int64(1))
 		require.LessOrEqual(t, r.Prompt, int64(len(body))*modelapi.MediaTokens)
 		require.GreaterOrEqual(t, r.Completion, int64(0))
@@ -234,6 +238,7 @@ func FuzzReadRequest(f *testing.F) {
 			return
 		}
 		require.NoError(t, json.Unmarshal([]byte(changed), &after))
+
 		if options, ok := before["stream_options"].(map[string]any); ok {
 			options["include_usage"] = true
 		} else {

@@ -104,6 +104,7 @@ func relayed(t *testing.T, contentType, body string, hideUsage bool, random *ran
 	c := newClient()
 	w, tap := wrap(c, hideUsage)
 	w.Header().Set("Content-Type", contentType)
+
 	for body != "" {
 		n := len(body)
 		if random != nil {
@@ -167,6 +168,7 @@ func TestUsageByKind(t *testing.T) {
 		toolInput  = `{"type":"tool-input-available","toolCallId":"t","input":{"a":12}}`
 	)
 	type kinds = [4]int64 // input, cache reads, cache writes, output
+
 	for _, tt := range []struct {
 		name, contentType, body string
 		want                    kinds

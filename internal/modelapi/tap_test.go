@@ -85,6 +85,7 @@ func TestTapEveryWayToWrite(t *testing.T) {
 				if hideUsage {
 					want = first + hi + done
 				}
+
 				resp, body, u := served(t, hideUsage, func(w http.ResponseWriter) {
 					w.Header().Set("Content-Type", "text/event-stream")
 					require.NoError(t, way.write(w))
@@ -107,6 +108,7 @@ func served(t *testing.T, hideUsage bool, handler func(http.ResponseWriter)) (*h
 		handler(wrapped)
 	}))
 	defer srv.Close()
+
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, srv.URL, nil)
 	require.NoError(t, err)
 	resp, err := srv.Client().Do(req)
@@ -202,6 +204,7 @@ func TestTapReturnsWriteErrors(t *testing.T) {
 			f := &limitedClient{newClient(), room}
 			w, r := wrap(struct{ http.ResponseWriter }{f}, hideUsage)
 			w.Header().Set("Content-Type", "text/event-stream")
+
 			var failed error
 			for i := 0; i < len(all) && failed == nil; i += 100 {
 				piece := all[i:min(i+100, len(all))]
@@ -214,6 +217,7 @@ func TestTapReturnsWriteErrors(t *testing.T) {
 				}
 			}
 			require.ErrorIs(t, failed, io.ErrShortWrite)
+
 			r.End()
 			require.Len(t, f.body.String(), room)
 		}
@@ -250,6 +254,7 @@ func TestHideUsage(t *testing.T) {
 		{"in text", `data: {"choices":[{"delta":{"content":"{\"choices\":[],\"usage\":{}}"}}]}` + "\n\n", `data: {"choices":[{"delta":{"content":"{\"choices\":[],\"usage\":{}}"}}]}` + "\n\n"},
 		{"nothing", "", ""},
 	}
+
 	for _, tt := range tests {
 		for _, end := range []struct{ name, end string }{{"LF", "\n"}, {"CRLF", "\r\n"}, {"CR", "\r"}} {
 			t.Run(tt.name+"/"+end.name, func(t *testing.T) {
@@ -258,6 +263,7 @@ func TestHideUsage(t *testing.T) {
 				write(t, w, with)
 				r.End()
 				require.Equal(t, want, c.body.String())
+
 				c, w, r = stream(t, false)
 				write(t, w, with)
 				r.End()
@@ -298,6 +304,7 @@ func TestOnFinalRunsBeforeTheClientGetsTheFinalEvent(t *testing.T) {
 			c := newClient()
 			w := new(modelapi.Tap).OnFinal(c, func() { received = append(received, c.body.String()) })
 			w.Header().Set("Content-Type", tt.contentType)
+
 			for _, part := range []string{tt.before, tt.final, tt.after} {
 				write(t, w, part)
 			}

@@ -53,10 +53,12 @@ func TestWaitAndResetAreExactToTheMillisecond(t *testing.T) {
 			last = begins.Add(2*l.Length).UnixMilli() - 1
 			l = calendar(l.N, begins, begins.Add(l.Length), begins.Add(2*l.Length), begins.Add(3*l.Length))
 		}
+
 		for range rapid.IntRange(1, 5).Draw(t, "steps") {
 			s.reserve(now, rapid.Int64Range(0, l.N).Draw(t, "spend"), l)
 			now = min(last, now+rapid.Int64Range(0, length).Draw(t, "later"))
 		}
+
 		need := rapid.Int64Range(0, l.N).Draw(t, "need")
 		reply := s.look(now, need, l)
 		if reply.Denied == 0 {
@@ -66,6 +68,7 @@ func TestWaitAndResetAreExactToTheMillisecond(t *testing.T) {
 			require.Equal(t, 0, s.look(free-1, need, l).Denied)
 			require.Equal(t, -1, s.look(free, need, l).Denied)
 		}
+
 		over := now + s.look(now, l.N+1, l).Standings[0].Reset.Milliseconds()
 		require.Zero(t, s.spent(over, l))
 		if over > now {
@@ -96,6 +99,7 @@ func TestSlidingWindowWeightsThePreviousPeriod(t *testing.T) {
 	var s subject
 	l := sliding(100, time.Minute)
 	s.reserve(start+15_000, 42, l)
+
 	for _, c := range []struct{ after, spent, next int64 }{
 		{15_000, 42, 0}, {59_999, 42, 0}, {60_000, 42, 0}, {60_001, 42, 0}, {75_000, 31, 18}, {90_000, 39, 0}, {119_999, 18, 0}, {120_000, 18, 0},
 		{150_000, 9, 0}, {179_999, 0, 0}, {180_000, 0, 0},
@@ -130,6 +134,7 @@ func TestCalendarWindowEndsByTheStoreClock(t *testing.T) {
 	}
 	march := month(3).UnixMilli() // follows a leap day, and the UTC offset changes within the month
 	end := month(4).UnixMilli()
+
 	for _, callerMonth := range []time.Month{2, 3, 4} { // the current month by the caller's clock
 		var s subject
 		require.Equal(t, -1, s.reserve(march-1, 100, months(2)).Denied)
@@ -138,12 +143,14 @@ func TestCalendarWindowEndsByTheStoreClock(t *testing.T) {
 			require.Equal(t, 0, reply.Denied, callerMonth)
 			require.Equal(t, time.Millisecond, reply.Wait, callerMonth)
 		}
+
 		require.Equal(t, -1, s.reserve(march, 60, months(callerMonth)).Denied, callerMonth)
 		reply := s.reserve(march, 60, months(callerMonth))
 		require.Equal(t, 0, reply.Denied)
 		require.Equal(t, month(4).Sub(month(3)), reply.Wait)
 		require.Equal(t, 31*24*time.Hour-time.Hour, reply.Wait)
 		require.Equal(t, reply.Wait, reply.Standings[0].Reset)
+
 		require.NoError(t, s.Settle(march, "1", 10)) // February's reservation
 		require.Equal(t, 0, s.reserve(end-1, 60, months(callerMonth)).Denied)
 		require.EqualValues(t, 60, s.spent(end-1, months(callerMonth)))
@@ -164,6 +171,7 @@ func TestClockSetBackKeepsUsageAndBoundsTheWait(t *testing.T) {
 			}
 		}
 		now := noon - back.Milliseconds()
+
 		for i, l := range limits(now) {
 			var s subject
 			require.Equal(t, -1, s.reserve(noon, 100, limits(noon)...).Denied)
@@ -183,6 +191,7 @@ func TestClockSetBackKeepsUsageAndBoundsTheWait(t *testing.T) {
 				require.Equal(t, -1, s.look(now+2*time.Minute.Milliseconds(), 1, l).Denied, back)
 			}
 		}
+
 		var s subject
 		require.Equal(t, -1, s.reserve(noon, 100, limits(noon)...).Denied)
 		require.NotEqual(t, -1, s.reserve(now, 1, limits(now)...).Denied)

@@ -26,10 +26,12 @@ func Isolate(t *testing.T) bool {
 	if os.Getenv(isolatedEnv) == t.Name() {
 		return false
 	}
+
 	binary, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	pattern := "^" + strings.ReplaceAll(regexp.QuoteMeta(t.Name()), "/", "$/^") + "$"
 	cmd := exec.Command(binary, "-test.v", "-test.parallel="+flag.Lookup("test.parallel").Value.String(), "-test.run="+pattern)
 	if deadline, ok := t.Deadline(); ok {
@@ -39,6 +41,7 @@ func Isolate(t *testing.T) bool {
 	if dir := flag.Lookup("test.gocoverdir").Value.String(); dir != "" {
 		cmd.Args = append(cmd.Args, "-test.gocoverdir="+dir) // the parent reports the coverage of both
 	}
+
 	cmd.Env = append(os.Environ(), isolatedEnv+"="+t.Name())
 	out, err := cmd.CombinedOutput()
 

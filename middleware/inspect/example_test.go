@@ -20,6 +20,7 @@ func ExampleNew() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	mux := http.NewServeMux()
 	mux.Handle("/debug/locks", inspector)
 	server := httptest.NewServer(mux)
@@ -37,6 +38,7 @@ func ExampleNew() {
 		log.Fatal(err)
 	}
 	defer res.Body.Close()
+
 	var page struct {
 		Keys []struct {
 			Key     string

@@ -107,12 +107,14 @@ func TestSearchFindsReadableKeys(t *testing.T) {
 	}
 	const stored, readable = "header%3Aalice%253A100%2525:tabs", "header:alice:100%:tabs"
 	inspecttest.Hold(t, locks, stored)
+
 	for _, text := range []string{"alice", "header:alice", readable, stored} {
 		found := list(t, h, url.Values{"search": {text}}.Encode())
 		require.Len(t, found.Keys, 1, text)
 		assert.Equal(t, stored, found.Keys[0].Key)
 		assert.Equal(t, readable, found.Keys[0].Readable)
 	}
+
 	assert.Contains(t, get(h, "search=alice").Body.String(), `title="`+stored+`">`+readable+"<")
 	assert.Contains(t, get(h, "search=bob").Body.String(), "No held key matches")
 	assert.Empty(t, list(t, h, "prefix=alice").Keys)
@@ -154,6 +156,7 @@ func TestOtherRequestsChangeNothing(t *testing.T) {
 	h := newHandler(t, locks, inspect.WithActions())
 	lease := inspecttest.Hold(t, locks, "key")
 	release := "action=release&id=" + list(t, h, "").Keys[0].ID
+
 	for name, tt := range map[string]struct {
 		got  *httptest.ResponseRecorder
 		want int
@@ -264,10 +267,12 @@ func TestForbiddenScanIsLoggedButIsNotAnOutage(t *testing.T) {
 			client := redistest.Start(t, "user default on nopass ~* &* +@all -scan").Client()
 			locks := open(t, func(_ context.Context, e lock.Event) { t.Errorf("unexpected event %T%v", e, e) }, client)
 			var log strings.Builder
+
 			w := get(newHandler(t, locks, inspect.WithLogger(slog.New(slog.NewTextHandler(&log, nil)))), "")
 			require.Equal(t, http.StatusServiceUnavailable, w.Code)
 			require.NotContains(t, w.Body.String(), "NOPERM")
 			require.Contains(t, log.String(), "SCAN: NOPERM")
+
 			inspecttest.Hold(t, locks, "key")
 		})
 	}
@@ -277,11 +282,13 @@ func TestSilentRedisGives503(t *testing.T) {
 	for name, open := range redisLockers {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			srv := redistest.Start(t)
 			locks := open(t, ignoreEvents, srv.Client())
 			inspecttest.Hold(t, locks, "key")
 			h := newHandler(t, locks, inspect.WithActions())
 			id := list(t, h, "").Keys[0].ID
+
 			srv.Pause()
 			defer srv.Resume()
 			require.Equal(t, http.StatusServiceUnavailable, get(h, "").Code)

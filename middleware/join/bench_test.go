@@ -66,6 +66,7 @@ func loopback(t testing.TB, h http.Handler) request {
 	transport := &http.Transport{MaxIdleConnsPerHost: 1000}
 	t.Cleanup(transport.CloseIdleConnections)
 	buffers := sync.Pool{New: func() any { return new([64 << 10]byte) }}
+
 	return func(wrote func(int)) string {
 		r := equalRequest(server.URL)
 		r.RequestURI = "" // must be empty in a client request
@@ -75,6 +76,7 @@ func loopback(t testing.TB, h http.Handler) request {
 			return ""
 		}
 		defer resp.Body.Close()
+
 		p := buffers.Get().(*[64 << 10]byte)
 		defer buffers.Put(p)
 		for {
@@ -115,6 +117,7 @@ func BenchmarkRequests(b *testing.B) {
 			time.Sleep(5 * time.Millisecond)
 			_, _ = io.WriteString(w, body)
 		})
+
 		var joined atomic.Int64
 		b.SetParallelism(clients / runtime.GOMAXPROCS(0))
 		b.ReportAllocs()
@@ -125,6 +128,7 @@ func BenchmarkRequests(b *testing.B) {
 				}
 			}
 		})
+
 		b.ReportMetric(float64(joined.Load())/b.Elapsed().Seconds(), "joined/s")
 		b.ReportMetric(float64(int64(b.N)-joined.Load())/b.Elapsed().Seconds(), "runs/s")
 	})
@@ -147,12 +151,14 @@ func BenchmarkFirstByte(b *testing.B) {
 				}
 			}
 		})
+
 		var first, last time.Duration
 		for b.Loop() {
 			begun = make(chan struct{})
 			var leader sync.WaitGroup
 			leader.Go(func() { do(nil) })
 			<-begun
+
 			arrived, got := time.Now(), false
 			if role := do(func(int) {
 				if !got {
@@ -165,6 +171,7 @@ func BenchmarkFirstByte(b *testing.B) {
 			last += time.Since(arrived)
 			leader.Wait()
 		}
+
 		b.ReportMetric(first.Seconds()*1e3/float64(b.N), "ms-first-byte")
 		b.ReportMetric(last.Seconds()*1e3/float64(b.N), "ms-last-byte")
 	})
@@ -180,6 +187,7 @@ func BenchmarkFollowers(b *testing.B) {
 			if impl.name == "singleflight" {
 				measure = streamMemoryBuffered
 			}
+
 			var alone, all memory
 			measure(impl.new(), followers, bytes)
 			for b.Loop() {
@@ -187,6 +195,7 @@ func BenchmarkFollowers(b *testing.B) {
 				alone.heap, alone.stacks = alone.heap+one.heap, alone.stacks+one.stacks
 				all.heap, all.stacks = all.heap+many.heap, all.stacks+many.stacks
 			}
+
 			n := float64(b.N)
 			b.ReportMetric(float64(all.heap-alone.heap)/n/followers, "heapB/follower")
 			b.ReportMetric(float64(all.all()-alone.all())/n/followers, "heap+stackB/follower")
@@ -202,6 +211,7 @@ func streamMemoryBuffered(guard wrapper, followers, bytes int) memory {
 	before := inUse()
 	var wg sync.WaitGroup
 	leads, written, stopped := make(chan struct{}), make(chan struct{}), make(chan struct{})
+
 	handler := guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		close(leads)
 		token := make([]byte, 1<<10)
@@ -211,18 +221,22 @@ func streamMemoryBuffered(guard wrapper, followers, bytes int) memory {
 		close(written)
 		<-stopped
 	}))
+
 	enter := func() {
 		r, w := equalRequest("/"), &discardWriter{header: make(http.Header)}
 		wg.Go(func() { handler.ServeHTTP(w, r) })
 	}
+
 	enter()
 	<-leads
 	for range followers {
 		enter()
 	}
+
 	<-written
 	time.Sleep(100 * time.Millisecond)
 	after := inUse()
+
 	close(stopped)
 	wg.Wait()
 	return memory{after.heap - before.heap, after.stacks - before.stacks}
@@ -234,6 +248,7 @@ func streamMemoryBuffered(guard wrapper, followers, bytes int) memory {
 func BenchmarkLargeResponse(b *testing.B) {
 	const size, clients = 50 << 20, 10
 	plain := httplock.New(memlock.New(), byUser, middleware.WithWait(time.Minute))
+
 	for _, c := range []struct {
 		name    string
 		clients int
@@ -256,12 +271,14 @@ func BenchmarkLargeResponse(b *testing.B) {
 				if c.joined {
 					ready.Wait()
 				}
+
 				for range size/len(p) - 1 {
 					if _, err := w.Write(p); err != nil {
 						return
 					}
 				}
 			})))
+
 			b.SetBytes(size * int64(c.clients))
 			aborted := 0
 			for b.Loop() {
@@ -269,6 +286,7 @@ func BenchmarkLargeResponse(b *testing.B) {
 				ready.Add(c.clients)
 				var wg sync.WaitGroup
 				var short atomic.Int32
+
 				for range c.clients {
 					wg.Go(func() {
 						got := 0
@@ -286,6 +304,7 @@ func BenchmarkLargeResponse(b *testing.B) {
 				wg.Wait()
 				aborted += int(short.Load())
 			}
+
 			b.ReportMetric(float64(aborted)/float64(b.N), "aborted/op")
 		})
 	}
@@ -307,6 +326,7 @@ func BenchmarkTokens(b *testing.B) {
 						}
 					}
 				})))
+
 				for b.Loop() {
 					ready = new(sync.WaitGroup)
 					ready.Add(clients)
@@ -324,6 +344,7 @@ func BenchmarkTokens(b *testing.B) {
 					}
 					wg.Wait()
 				}
+
 				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/tokens/float64(clients), "ns/token-client")
 			})
 		}
@@ -342,6 +363,7 @@ func singleflightGuard(key keyfuncs.Func) func(http.Handler) http.Handler {
 				http.Error(w, err.Error(), http.StatusBadRequest)
 				return
 			}
+
 			who, err := key(r)
 			if err != nil {
 				http.Error(w, err.Error(), http.StatusBadRequest)
@@ -352,6 +374,7 @@ func singleflightGuard(key keyfuncs.Func) func(http.Handler) http.Handler {
 				http.Error(w, err.Error(), http.StatusInternalServerError)
 				return
 			}
+
 			role := "joined"
 			v, _, _ := flights.Do(who+" "+r.Method+" "+print, func() (any, error) {
 				role = "leader"
@@ -360,6 +383,7 @@ func singleflightGuard(key keyfuncs.Func) func(http.Handler) http.Handler {
 				next.ServeHTTP(b, r)
 				return b, nil
 			})
+
 			b := v.(*buffered)
 			maps.Copy(w.Header(), b.header)
 			w.Header().Set(middleware.RoleHeader, role)
@@ -389,6 +413,7 @@ func BenchmarkTokenLag(b *testing.B) {
 	began := time.Now()
 	var ready sync.WaitGroup
 	tokens := 0
+
 	handler := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_ = http.NewResponseController(w).Flush()
 		ready.Wait()
@@ -400,6 +425,7 @@ func BenchmarkTokenLag(b *testing.B) {
 			_ = http.NewResponseController(w).Flush()
 		}
 	})
+
 	var urls []string
 	for range 2 {
 		locks := openLocks(b, &redis.Options{Addr: server.Addr()})
@@ -407,6 +433,7 @@ func BenchmarkTokenLag(b *testing.B) {
 		defer pod.Close()
 		urls = append(urls, pod.URL)
 	}
+
 	var mu sync.Mutex
 	lags := make(map[string][]time.Duration)
 	read := func(client, url string, arrived func()) {
@@ -417,16 +444,19 @@ func BenchmarkTokenLag(b *testing.B) {
 		}
 		defer resp.Body.Close()
 		arrived()
+
 		var samples []time.Duration
 		for lines := bufio.NewScanner(resp.Body); lines.Scan(); {
 			var at time.Duration
 			_, _ = fmt.Sscan(strings.TrimSpace(lines.Text()), &at)
 			samples = append(samples, time.Since(began)-at)
 		}
+
 		mu.Lock()
 		defer mu.Unlock()
 		lags[client] = append(lags[client], samples...)
 	}
+
 	for b.Loop() {
 		tokens = 200
 		ready.Add(3)
@@ -438,6 +468,7 @@ func BenchmarkTokenLag(b *testing.B) {
 		all.Go(func() { read("remote", urls[1], ready.Done) })
 		all.Wait()
 	}
+
 	for client, samples := range lags {
 		slices.Sort(samples)
 		b.ReportMetric(float64(samples[len(samples)/2].Nanoseconds())/1e6, client+"-ms")

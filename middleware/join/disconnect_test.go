@@ -30,13 +30,16 @@ func TestLeaderLeavesWhileItWaitsForTheKey(t *testing.T) {
 		leader := s.send(s.get("leader"))
 		s.awaitWaiters(1)
 		followers := s.join(2)
+
 		leader.disconnect()
 		s.awaitViewers(2)
+
 		release()
 		c := s.next()
 		c.write("all of it")
 		c.end()
 		assert.Equal(t, []string{"all of it", "all of it"}, readAll(followers))
+
 		s.awaitViewers(0)
 		s.requireServes()
 	})
@@ -47,9 +50,11 @@ func TestLeaderLeavesBeforeTheHeader(t *testing.T) {
 		s := serve(t, p)
 		leader, c := s.lead(s.get("leader"))
 		followers := s.join(2)
+
 		leader.disconnect()
 		s.awaitViewers(2)
 		require.NoError(t, c.r.Context().Err())
+
 		late := s.join(1)
 		c.write("all of it")
 		c.end()
@@ -64,12 +69,15 @@ func TestLeaderLeavesInMidStream(t *testing.T) {
 		s := serve(t, p)
 		leader, c := s.lead(s.get("leader"))
 		followers := s.join(2)
+
 		c.write("one,")
 		leader.reads("one,")
 		followers[0].reads("one,")
+
 		leader.disconnect()
 		s.awaitViewers(2)
 		require.NoError(t, c.r.Context().Err())
+
 		late := s.join(1)
 		late[0].reads("one,")
 		c.write("two,")
@@ -85,13 +93,16 @@ func TestFollowerLeavesWithoutAffectingOthers(t *testing.T) {
 		s := serve(t, p)
 		leader, c := s.lead(s.get("leader"))
 		followers := s.join(3)
+
 		followers[0].disconnect()
 		s.awaitViewers(3)
+
 		c.write("one,")
 		followers[1].reads("one,")
 		followers[1].disconnect()
 		s.awaitViewers(2)
 		require.NoError(t, c.r.Context().Err())
+
 		c.write("two")
 		c.end()
 		assert.Equal(t, []string{"one,two", "one,two"}, readAll([]*visitor{leader, followers[2]}))
@@ -110,21 +121,25 @@ func TestHandlerIsCancelledWhenTheLastClientLeaves(t *testing.T) {
 				old.write("old")
 				leader.reads("old")
 			}
+
 			for _, v := range append(followers, leader) {
 				require.NoError(t, old.r.Context().Err())
 				v.disconnect()
 			}
 			s.await(old.r.Context().Done(), "the end of the handler's context")
 			require.ErrorIs(t, context.Cause(old.r.Context()), context.Canceled)
+
 			fresh := s.send(s.get("anew"))
 			s.awaitWaiters(1)
 			joined := s.join(1)[0]
+
 			old.do(func(w http.ResponseWriter, _ *http.Request) {
 				assert.Eventually(t, func() bool { // writes fail after the server detects the disconnect
 					_, err := io.WriteString(w, "more")
 					return err != nil || http.NewResponseController(w).Flush() != nil
 				}, patience, time.Millisecond)
 			})
+
 			old.end()
 			c := s.next()
 			require.NoError(t, c.r.Context().Err())
@@ -142,11 +157,13 @@ func TestWaitEndsWhenAllClientsLeave(t *testing.T) {
 	leader := s.send(s.get("leader"))
 	s.awaitWaiters(1)
 	followers := s.join(2)
+
 	for _, v := range append(followers, leader) {
 		v.disconnect()
 	}
 	s.awaitWaiters(0)
 	s.awaitViewers(0)
+
 	release()
 	s.requireServes()
 }
@@ -171,15 +188,18 @@ func TestHalfClosedClientGetsTheWholeResponse(t *testing.T) {
 	require.NoError(t, err)
 	defer conn.Close()
 	require.NoError(t, conn.SetDeadline(time.Now().Add(3*patience)))
+
 	r := s.get("half-closed")
 	r.Close = true
 	require.NoError(t, r.Write(conn))
 	c := s.next()
 	c.write("one,")
+
 	require.NoError(t, conn.(*net.TCPConn).CloseWrite())
 	s.await(c.r.Context().Done(), "the end of the handler's context")
 	c.write("two")
 	c.end()
+
 	resp := sitetest.Read(http.ReadResponse(bufio.NewReader(conn), r))
 	require.NoError(t, resp.Err)
 	require.Equal(t, "one,two", resp.Text)
@@ -216,11 +236,13 @@ func TestRandomDisconnectsNeverMixResponses(t *testing.T) {
 	const users, prompts, tokens = 3, 4, 10
 	var running [users]atomic.Int32
 	var runs atomic.Int32
+
 	handler := func(w http.ResponseWriter, r *http.Request) {
 		var user int
 		_, _ = fmt.Sscan(r.Header.Get("X-User"), &user)
 		assert.EqualValues(t, 1, running[user].Add(1), "concurrent handlers of one user")
 		defer running[user].Add(-1)
+
 		prompt, _ := io.ReadAll(r.Body)
 		run := runs.Add(1)
 		for i := range tokens {
@@ -235,8 +257,10 @@ func TestRandomDisconnectsNeverMixResponses(t *testing.T) {
 			}
 		}
 	}
+
 	s := serve(t, setup{handler: handler})
 	other := startServer(t, setup{http2: true}, httplock.Wrap(s.guard)(http.HandlerFunc(handler)))
+
 	var all sync.WaitGroup
 	var whole, joined atomic.Int32
 	end := time.Now().Add(testkit.Size(3*time.Second, 30*time.Second))
@@ -252,10 +276,12 @@ func TestRandomDisconnectsNeverMixResponses(t *testing.T) {
 				}
 				r, _ := http.NewRequestWithContext(ctx, http.MethodPost, server.URL, strings.NewReader(prompt))
 				r.Header.Set("X-User", fmt.Sprint(user))
+
 				leaves := random.IntN(3) == 0
 				if leaves {
 					time.AfterFunc(time.Duration(random.IntN(20_000))*time.Microsecond, disconnect)
 				}
+
 				resp, err := server.Client().Do(r)
 				if err == nil {
 					var body []byte
@@ -266,6 +292,7 @@ func TestRandomDisconnectsNeverMixResponses(t *testing.T) {
 				if !leaves {
 					assert.NoError(t, err)
 				}
+
 				if err == nil {
 					whole.Add(1)
 					if resp.Header.Get("X-Reqlock") == "joined" {
@@ -276,6 +303,7 @@ func TestRandomDisconnectsNeverMixResponses(t *testing.T) {
 			}
 		})
 	}
+
 	all.Wait()
 	s.awaitViewers(0)
 	t.Logf("%d complete responses, %d of them joined, by %d runs", whole.Load(), joined.Load(), runs.Load())
@@ -290,12 +318,14 @@ func checkResponse(t *testing.T, body, prefix string, tokens int, whole bool) {
 	if whole {
 		assert.Len(t, lines, tokens)
 	}
+
 	var run string
 	for i, line := range lines {
 		rest, ok := strings.CutPrefix(line, prefix)
 		if !assert.True(t, ok, "%q in the response for %q", line, prefix) {
 			return
 		}
+
 		number, _, _ := strings.Cut(rest, " ")
 		if run == "" {
 			run = number

@@ -22,6 +22,7 @@ func ExampleFor() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
 	guarded := httplock.New(locks, user, middleware.WithJoin(sharer), middleware.WithCaller(user))
 
@@ -44,6 +45,7 @@ func ExampleFor() {
 		}
 		return res
 	}
+
 	responses := []*http.Response{send(), send()}
 	close(finish)
 	for _, res := range responses {

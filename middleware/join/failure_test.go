@@ -39,6 +39,7 @@ func TestEachRequestIsRejectedAfterItsOwnWait(t *testing.T) {
 			s := serve(t, p)
 			release := s.hold()
 			defer release()
+
 			var all []*visitor
 			var took []func() time.Duration
 			for range 3 {
@@ -46,6 +47,7 @@ func TestEachRequestIsRejectedAfterItsOwnWait(t *testing.T) {
 				all, took = append(all, v), append(took, d)
 				time.Sleep(wait / 4)
 			}
+
 			for i, v := range all {
 				assert.Equal(t, wait, took[i]())
 				assert.Equal(t, http.StatusTooManyRequests, v.head().StatusCode)
@@ -66,11 +68,13 @@ func TestFollowerBecomesLeaderWhenTheLeadersWaitEnds(t *testing.T) {
 			p.guard = append(p.guard, middleware.WithWait(wait))
 			s := serve(t, p)
 			release := s.hold()
+
 			leader := s.send(s.get("leader"))
 			s.awaitWaiters(1)
 			time.Sleep(wait * 3 / 4)
 			follower := s.join(1)[0]
 			assert.Equal(t, http.StatusTooManyRequests, leader.head().StatusCode)
+
 			release()
 			c := s.next()
 			c.write("after all")
@@ -83,11 +87,13 @@ func TestFollowerBecomesLeaderWhenTheLeadersWaitEnds(t *testing.T) {
 
 func TestHandlerStoppedByTheGuardFailsAllClients(t *testing.T) {
 	t.Parallel()
+
 	interrupt := func(s *site) {
 		held, err := s.guard.Interrupt(s.t.Context(), "u")
 		require.NoError(s.t, err)
 		require.True(s.t, held)
 	}
+
 	tests := []struct {
 		name    string
 		maxHold time.Duration
@@ -97,6 +103,7 @@ func TestHandlerStoppedByTheGuardFailsAllClients(t *testing.T) {
 		{"MaxHold", 500 * time.Millisecond, func(*site) {}, http.StatusGatewayTimeout},
 		{"Interrupt", time.Minute, interrupt, http.StatusConflict},
 	}
+
 	eachProtocol(t, func(t *testing.T, p setup) {
 		for _, tt := range tests {
 			for _, begun := range []bool{false, true} {
@@ -112,6 +119,7 @@ func TestHandlerStoppedByTheGuardFailsAllClients(t *testing.T) {
 							v.reads("half")
 						}
 					}
+
 					tt.stop(s)
 					c.do(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() })
 					c.end()
@@ -124,6 +132,7 @@ func TestHandlerStoppedByTheGuardFailsAllClients(t *testing.T) {
 						assert.NotEqual(t, "joined", v.role())
 						v.whole()
 					}
+
 					s.requireServes()
 				})
 			}
@@ -163,9 +172,11 @@ func TestLeaderDeadlineAbortsFollowers(t *testing.T) {
 					next.ServeHTTP(w, r)
 				})
 			}
+
 			s := serve(t, p)
 			leader, c := s.lead(s.get("leader"))
 			followers := s.join(2)
+
 			rest := "one,two"
 			if begun {
 				c.write("one,")
@@ -174,16 +185,19 @@ func TestLeaderDeadlineAbortsFollowers(t *testing.T) {
 			} else {
 				c.do(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("one,")) })
 			}
+
 			close(passed)
 			s.await(c.r.Context().Done(), "the end of the handler's context")
 			require.Equal(t, context.DeadlineExceeded, context.Cause(c.r.Context()))
 			s.awaitViewers(0)
+
 			c.write("two")
 			c.end()
 			assert.Equal(t, rest, leader.whole())
 			for _, f := range followers {
 				f.assertAborted()
 			}
+
 			s.requireServes()
 		}
 	})
@@ -199,6 +213,7 @@ func TestFollowerRunsTheHandlerAfterAnEarlyLeaderDeadline(t *testing.T) {
 					next.ServeHTTP(w, r)
 					return
 				}
+
 				ctx, cancel := context.WithTimeout(r.Context(), 300*time.Millisecond)
 				defer cancel()
 				next.ServeHTTP(w, r.WithContext(ctx))
@@ -207,13 +222,16 @@ func TestFollowerRunsTheHandlerAfterAnEarlyLeaderDeadline(t *testing.T) {
 				}
 			})
 		}
+
 		s := serve(t, p)
 		leader, c := s.lead(s.get("leader"))
 		follower := s.join(1)[0]
+
 		c.do(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() })
 		assert.Equal(t, context.DeadlineExceeded, context.Cause(c.r.Context()))
 		c.end()
 		assert.Equal(t, http.StatusGatewayTimeout, leader.head().StatusCode)
+
 		c = s.next()
 		c.write("its own")
 		c.end()
@@ -225,15 +243,18 @@ func TestNewRequestDoesNotJoinAnInterruptedHandler(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		s := serve(t, p)
 		leader, old := s.lead(s.get("leader"))
+
 		held, err := s.guard.Interrupt(t.Context(), "u")
 		require.NoError(t, err)
 		require.True(t, held)
 		s.await(old.r.Context().Done(), "the interruption")
 		s.awaitViewers(0)
+
 		fresh := s.send(s.get("anew"))
 		s.awaitWaiters(1)
 		old.end()
 		assert.Equal(t, http.StatusConflict, leader.head().StatusCode)
+
 		c := s.next()
 		c.write("anew")
 		c.end()
@@ -255,11 +276,13 @@ func (c *recovery) around(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c.running.Add(1)
 		defer c.running.Add(-1)
+
 		defer func() {
 			p := recover()
 			if p == nil {
 				return
 			}
+
 			c.mu.Lock()
 			defer c.mu.Unlock()
 			c.caught[r.UserAgent()] = p
@@ -268,6 +291,7 @@ func (c *recovery) around(next http.Handler) http.Handler {
 			}
 			w.WriteHeader(http.StatusInternalServerError)
 		}()
+
 		next.ServeHTTP(w, r)
 	})
 }
@@ -275,6 +299,7 @@ func (c *recovery) around(next http.Handler) http.Handler {
 func TestHandlerPanicFailsFollowers(t *testing.T) {
 	boom := func() { panic("boom") }
 	abort := func() { panic(http.ErrAbortHandler) }
+
 	tests := []struct {
 		name   string
 		head   bool // whether the header is written before the handler ends
@@ -288,18 +313,21 @@ func TestHandlerPanicFailsFollowers(t *testing.T) {
 		{"abort after the header", true, abort, map[string]any{"leader": http.ErrAbortHandler, "follower": http.ErrAbortHandler}},
 		{"Goexit after the header", true, runtime.Goexit, map[string]any{"follower": http.ErrAbortHandler}},
 	}
+
 	eachProtocol(t, func(t *testing.T, p setup) {
 		for _, tt := range tests {
 			t.Run(tt.name, func(t *testing.T) {
 				p, recovery := p, &recovery{begun: tt.head, caught: make(map[string]any)}
 				p.outer = recovery.around
 				s := serve(t, p)
+
 				leader, c := s.lead(s.get("leader"))
 				followers := s.join(3)
 				if tt.head {
 					c.write("half")
 					leader.reads("half")
 				}
+
 				c.begin(func(http.ResponseWriter, *http.Request) { tt.end() })
 				for _, v := range followers {
 					if tt.head {
@@ -310,14 +338,17 @@ func TestHandlerPanicFailsFollowers(t *testing.T) {
 					assert.Equal(t, http.StatusInternalServerError, v.head().StatusCode)
 					assert.NotContains(t, v.whole(), "boom")
 				}
+
 				s.await(c.ended, "the end of the handler")
 				if tt.head || tt.caught["leader"] != "boom" {
 					leader.assertAborted()
 				} else {
 					assert.Equal(t, http.StatusInternalServerError, leader.head().StatusCode)
 				}
+
 				s.awaitViewers(0)
 				s.requireServes()
+
 				// The guard aborts a response before the panic reaches the outer middleware.
 				require.Eventually(t, func() bool { return recovery.running.Load() == 0 }, patience, time.Millisecond)
 				recovery.mu.Lock()
@@ -346,8 +377,10 @@ func TestRecoveredPanicStillAbortsTheResponse(t *testing.T) {
 				if cookie {
 					c.do(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Set-Cookie", "a=b") })
 				}
+
 				c.write("half")
 				leader.reads("half")
+
 				c.begin(func(http.ResponseWriter, *http.Request) { panic("boom") })
 				leader.assertAborted()
 			})

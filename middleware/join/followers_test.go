@@ -83,6 +83,7 @@ func startStream(guard func(http.Handler) http.Handler, n, bytes int) (finish fu
 		}
 		<-stopped
 	}))
+
 	enter := func() {
 		ready.Add(1)
 		left := bytes
@@ -94,6 +95,7 @@ func startStream(guard func(http.Handler) http.Handler, n, bytes int) (finish fu
 		}
 		wg.Go(func() { handler.ServeHTTP(w, r) })
 	}
+
 	enter()
 	<-leads
 	for range n {
@@ -144,6 +146,7 @@ func TestFollowersSendNoRedisCommands(t *testing.T) {
 		w.(http.Flusher).Flush()
 		<-all
 	}))
+
 	var wg sync.WaitGroup
 	for range requests {
 		w := &discardWriter{header: make(http.Header)}
@@ -156,6 +159,7 @@ func TestFollowersSendNoRedisCommands(t *testing.T) {
 		wg.Go(func() { handler.ServeHTTP(w, r) })
 	}
 	wg.Wait()
+
 	require.EqualValues(t, 1, runs.Load())
 	calls := monitor.Stop().TopLevel().WithoutSetUp()
 	require.Equal(t, []string{"evalsha", "evalsha"}, calls.Names(), "%v", calls)

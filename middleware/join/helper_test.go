@@ -71,10 +71,12 @@ func serve(t *testing.T, p setup) *site {
 	if p.key == nil {
 		p.key = keyfuncs.Header("X-User")
 	}
+
 	opts := append([]middleware.Option{middleware.WithJoin(s.sharer), middleware.WithWait(time.Minute)}, p.guard...)
 	var err error
 	s.guard, err = middleware.NewGuard(s.locks, p.key, opts...)
 	require.NoError(t, err)
+
 	var h http.Handler = http.HandlerFunc(s.runSteps)
 	if p.handler != nil {
 		h = p.handler
@@ -86,6 +88,7 @@ func serve(t *testing.T, p setup) *site {
 	if p.outer != nil {
 		h = p.outer(h)
 	}
+
 	s.Server = startServer(t, p, h)
 	t.Cleanup(func() { close(s.over) }) // runs before server.Close, which waits for the handlers
 	return s
@@ -228,6 +231,7 @@ func (s *site) runSteps(w http.ResponseWriter, r *http.Request) {
 	case <-s.over:
 		return
 	}
+
 	for {
 		select {
 		case step, ok := <-c.steps:
@@ -331,6 +335,7 @@ func (s *site) sendBy(client *http.Client, r *http.Request) *visitor {
 		defer close(v.done)
 		v.resp, v.err = client.Do(r.WithContext(ctx))
 	}()
+
 	s.t.Cleanup(func() {
 		cancel()
 		<-v.done

@@ -44,6 +44,7 @@ func TestFollowersAreNotRejectedAsBusyInAnOutage(t *testing.T) {
 			p := setup{guard: []middleware.Option{middleware.WithWait(wait)}}
 			s := serve(t, p)
 			s.locks.Locker = unavailableLocker{s.locks.Locker}
+
 			a := s.send(s.get("leader"))
 			s.awaitViewers(1)
 			b := s.send(s.get("f"))
@@ -65,10 +66,12 @@ func TestFollowerWithZeroWaitJoinsDuringAcquire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := serve(t, setup{guard: []middleware.Option{middleware.WithWait(0)}})
 		s.locks.Locker = slowLocker{s.locks.Locker}
+
 		first := s.send(s.get("first"))
 		s.awaitViewers(1)
 		second := s.send(s.get("second"))
 		s.awaitViewers(2)
+
 		c := s.next()
 		c.write("answer")
 		c.end()

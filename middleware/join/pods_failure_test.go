@@ -28,15 +28,18 @@ const heartbeat = ttl / 10
 
 func TestHandlerIsCancelledWhenTheClientsOfAllPodsLeave(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	all := servePods(t, setup{}, server.Addr(), server.Addr())
 	leader, follower, c := all.share(server)
 	c.write("a")
 	follower.reads("a")
+
 	leader.disconnect()
 	all[0].awaitViewers(1)
 	c.write("b")
 	follower.reads("b")
+
 	follower.disconnect()
 	c.do(func(_ http.ResponseWriter, r *http.Request) {
 		all[0].await(r.Context().Done(), "the end of the handler's context")
@@ -50,6 +53,7 @@ func TestDeadFollowerPodDoesNotKeepTheHandlerRunning(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		all, links := servePodsInBubble(t, setup{guard: []middleware.Option{middleware.WithTTL(ttl)}}, 2)
 		leader, follower, c := all.shareInBubble()
+
 		links[1].Silence()
 		leader.disconnect()
 		start := time.Now()
@@ -57,6 +61,7 @@ func TestDeadFollowerPodDoesNotKeepTheHandlerRunning(t *testing.T) {
 			all[0].await(r.Context().Done(), "the end of the handler's context")
 		})
 		assert.WithinRange(t, time.Now(), start.Add(ttl), start.Add(ttl+2*heartbeat))
+
 		c.end()
 		follower.disconnect()
 	})
@@ -73,6 +78,7 @@ func TestFollowersAbortOrRerunWhenTheLeaderPodDies(t *testing.T) {
 				_, c := all[0].lead(all[0].get("leader"))
 				followers := append(all[1].join(3), all[2].join(3)...)
 				synctest.Wait()
+
 				if begun {
 					c.do(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Content-Type", "text/event-stream") })
 					c.write("data: 1\n\n")
@@ -80,12 +86,14 @@ func TestFollowersAbortOrRerunWhenTheLeaderPodDies(t *testing.T) {
 						v.reads("data: 1\n\n")
 					}
 				}
+
 				links[0].Silence()
 				start := time.Now()
 				if !begun {
 					at, again := all[1:].next()
 					assert.WithinRange(t, time.Now(), start.Add(ttl), start.Add(ttl+2*heartbeat))
 					at.awaitViewers(4) // three local requests and the mirror for the other pod
+
 					again.write("again")
 					again.end()
 					for _, v := range followers {
@@ -95,6 +103,7 @@ func TestFollowersAbortOrRerunWhenTheLeaderPodDies(t *testing.T) {
 					require.NotSame(t, all[0], at)
 					return
 				}
+
 				for _, v := range followers {
 					text, err := v.rest()
 					assert.Error(t, err)
@@ -109,15 +118,19 @@ func TestFollowersAbortOrRerunWhenTheLeaderPodDies(t *testing.T) {
 
 func TestPodsDoNotShareAPrivateResponse(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	all := servePods(t, setup{}, server.Addr(), server.Addr())
 	leader, follower, c := all.share(server)
+
 	c.do(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Set-Cookie", "a=b") })
 	c.write("private")
 	late := all[1].send(all[1].get("late"))
 	all[1].awaitWaiters(2)
+
 	c.end()
 	assert.Equal(t, "private", leader.whole())
+
 	for range 2 {
 		at, c := all.next()
 		assert.Same(t, all[1], at)
@@ -129,6 +142,7 @@ func TestPodsDoNotShareAPrivateResponse(t *testing.T) {
 
 func TestRemoteFollowerGetsTheOutcomeOfTheHandler(t *testing.T) {
 	t.Parallel()
+
 	tests := []struct {
 		name   string
 		end    func(all pods, c *call)
@@ -152,6 +166,7 @@ func TestRemoteFollowerGetsTheOutcomeOfTheHandler(t *testing.T) {
 			c.end()
 		}, 204},
 	}
+
 	// With this TTL, a renewal would deliver the interrupt too late for the test.
 	long := setup{guard: []middleware.Option{middleware.WithTTL(time.Minute)}}
 	for _, tt := range tests {
@@ -159,6 +174,7 @@ func TestRemoteFollowerGetsTheOutcomeOfTheHandler(t *testing.T) {
 			server := redistest.Start(t)
 			all := servePods(t, long, server.Addr(), server.Addr())
 			leader, follower, c := all.share(server)
+
 			tt.end(all, c)
 			assert.Equal(t, tt.status, follower.head().StatusCode)
 			if tt.status != 500 {
@@ -173,6 +189,7 @@ func TestRemoteFollowerGetsTheOutcomeOfTheHandler(t *testing.T) {
 // A handler that outer middleware cancels can return normally, although its response is incomplete.
 func TestRemoteFollowerIsAbortedWhenOuterMiddlewareCancels(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	stop := make(chan struct{})
 	outer := func(h http.Handler) http.Handler {
@@ -185,12 +202,15 @@ func TestRemoteFollowerIsAbortedWhenOuterMiddlewareCancels(t *testing.T) {
 			h.ServeHTTP(w, r.WithContext(ctx))
 		})
 	}
+
 	all := servePods(t, setup{outer: outer}, server.Addr(), server.Addr())
 	_, c := all[0].lead(all[0].get("leader"))
 	follower := all[1].join(1)[0]
 	awaitMirrored(t, server, 1)
+
 	c.write("a part")
 	follower.reads("a part")
+
 	close(stop)
 	all[0].await(c.r.Context().Done(), "the end of the handler's context")
 	c.end()
@@ -199,6 +219,7 @@ func TestRemoteFollowerIsAbortedWhenOuterMiddlewareCancels(t *testing.T) {
 
 func TestPodsDoNotJoinAStoppedHandler(t *testing.T) {
 	t.Parallel()
+
 	tests := []struct {
 		name string
 		stop func(all pods, leader, follower *visitor)
@@ -210,6 +231,7 @@ func TestPodsDoNotJoinAStoppedHandler(t *testing.T) {
 			require.True(all[1].t, held)
 		}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			server := redistest.Start(t)
@@ -218,12 +240,15 @@ func TestPodsDoNotJoinAStoppedHandler(t *testing.T) {
 			c.write("one,")
 			leader.reads("one,")
 			follower.reads("one,")
+
 			tt.stop(all, leader, follower)
 			all[0].await(c.r.Context().Done(), "the end of the handler's context")
 			all[1].awaitViewers(0) // the second pod has received the stop
+
 			again := all[1].send(all[1].get("again"))
 			all[1].awaitWaiters(1)
 			c.end()
+
 			_, fresh := all.next()
 			fresh.write("anew")
 			fresh.end()

@@ -27,9 +27,11 @@ import (
 
 func TestPodsGetHeaderAndTrailer(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	all := servePods(t, setup{}, server.Addr(), server.Addr())
 	leader, follower, c := all.share(server)
+
 	c.do(func(w http.ResponseWriter, _ *http.Request) {
 		h := w.Header()
 		h.Set("Content-Type", "application/octet-stream")
@@ -42,6 +44,7 @@ func TestPodsGetHeaderAndTrailer(t *testing.T) {
 		h.Set(http.TrailerPrefix+"X-Late", "late")
 	})
 	c.end()
+
 	for _, v := range []*visitor{leader, follower} {
 		h := v.head()
 		assert.Equal(t, http.StatusAccepted, h.StatusCode)
@@ -54,15 +57,18 @@ func TestPodsGetHeaderAndTrailer(t *testing.T) {
 
 func TestRemoteFollowerGetsEachTokenWhenItIsFlushed(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	all := servePods(t, setup{}, server.Addr(), server.Addr())
 	leader, follower, c := all.share(server)
+
 	for i := range 50 {
 		token := fmt.Sprint("token ", i)
 		c.write(token)
 		leader.reads(token)
 		follower.reads(token)
 	}
+
 	c.end()
 	assert.Equal(t, []string{"", ""}, readAll([]*visitor{leader, follower}))
 }
@@ -70,10 +76,12 @@ func TestRemoteFollowerGetsEachTokenWhenItIsFlushed(t *testing.T) {
 // Large writes are split and then reassembled.
 func TestPodsGetLargeWrites(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	all := servePods(t, setup{}, server.Addr(), server.Addr())
 	leader, follower, c := all.share(server)
 	text := bytes.Repeat([]byte("0123456789abcdef\n"), 50<<10/17)
+
 	for range 8 {
 		done := c.begin(func(w http.ResponseWriter, _ *http.Request) {
 			_, _ = w.Write(text)
@@ -87,16 +95,19 @@ func TestPodsGetLargeWrites(t *testing.T) {
 		}
 		all[0].await(done, "the handler's step")
 	}
+
 	c.end()
 	assert.Equal(t, []string{"", ""}, readAll([]*visitor{leader, follower}))
 }
 
 func TestLatePodRunsTheHandlerAfterTheStartIsDiscarded(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	const kept = 16 << 10
 	all := servePods(t, setup{sharer: []join.Option{join.WithKept(kept)}}, server.Addr(), server.Addr(), server.Addr())
 	leader, follower, c := all.share(server)
+
 	c.write("begun ")
 	for _, v := range []*visitor{leader, follower} {
 		v.reads("begun ") // a follower that falls behind before its first byte would run the handler itself
@@ -105,9 +116,11 @@ func TestLatePodRunsTheHandlerAfterTheStartIsDiscarded(t *testing.T) {
 	for range 8 {
 		c.write(strings.Repeat("x", kept/2))
 	}
+
 	late := all[2].send(all[2].get("late"))
 	all[2].awaitWaiters(1)
 	c.end()
+
 	at, own := all.next()
 	assert.Same(t, all[2], at)
 	own.write("own")
@@ -117,6 +130,7 @@ func TestLatePodRunsTheHandlerAfterTheStartIsDiscarded(t *testing.T) {
 
 func TestPodThatFallsBehindAbortsItsFollowers(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
 	const kept = 16 << 10
@@ -124,6 +138,7 @@ func TestPodThatFallsBehindAbortsItsFollowers(t *testing.T) {
 	leader, follower, c := all.share(server)
 	c.write("begun ")
 	follower.reads("begun ")
+
 	proxy.Hold(true)
 	go func() { _, _ = leader.rest() }()
 	for range 8 {
@@ -132,6 +147,7 @@ func TestPodThatFallsBehindAbortsItsFollowers(t *testing.T) {
 		c.write(strings.Repeat("x", kept/2))
 		require.Eventually(t, func() bool { return server.Commands("xadd")["xadd"] > before }, patience, time.Millisecond)
 	}
+
 	proxy.Hold(false)
 	c.end()
 	follower.assertAborted()
@@ -142,17 +158,20 @@ func TestPodThatFallsBehindAbortsItsFollowers(t *testing.T) {
 // handler's writes must not wait for Redis.
 func TestFullRedisDoesNotBlockAnAbandonedHandler(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	all := servePods(t, setup{guard: []middleware.Option{middleware.WithTTL(30 * time.Second)}}, server.Addr(), server.Addr())
 	leader, follower, c := all.share(server)
 	c.write("begun ")
 	follower.reads("begun ")
+
 	require.NoError(t, server.Client().ConfigSet(t.Context(), "maxmemory", "1").Err())
 	written := c.begin(func(w http.ResponseWriter, _ *http.Request) {
 		for range 100 {
 			_, _ = io.WriteString(w, strings.Repeat("x", 64<<10))
 		}
 	})
+
 	leader.disconnect()
 	follower.disconnect()
 	all[0].await(written, "the end of a write")
@@ -161,10 +180,12 @@ func TestFullRedisDoesNotBlockAnAbandonedHandler(t *testing.T) {
 
 func TestPodsLoseNoTokenWhenRedisConnectionsAreCut(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	proxies := []*redistest.Proxy{redistest.NewProxy(t, server.Addr()), redistest.NewProxy(t, server.Addr())}
 	all := servePods(t, setup{}, proxies[0].Addr(), proxies[1].Addr())
 	leader, follower, c := all.share(server)
+
 	for i := range 20 {
 		if i%2 == 1 {
 			proxies[i/2%2].CutAll()
@@ -174,6 +195,7 @@ func TestPodsLoseNoTokenWhenRedisConnectionsAreCut(t *testing.T) {
 		follower.reads(token)
 		leader.reads(token)
 	}
+
 	c.end()
 	assert.Equal(t, []string{"", ""}, readAll([]*visitor{leader, follower}))
 }
@@ -182,20 +204,24 @@ func TestPodsLoseNoTokenWhenRedisConnectionsAreCut(t *testing.T) {
 // received has no gap.
 func TestRemoteFollowerIsAbortedWhenRedisLosesItsData(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t, "save ''")
 	all := servePods(t, setup{guard: []middleware.Option{middleware.WithTTL(ttl)}}, server.Addr(), server.Addr())
 	leader, follower, c := all.share(server)
 	c.write("before ")
 	follower.reads("before ")
+
 	server.Kill()
 	c.write("meanwhile ")
 	leader.reads("before meanwhile ")
+
 	server.Restart()
 	c.do(func(w http.ResponseWriter, r *http.Request) {
 		all[0].await(r.Context().Done(), "the loss of the lease")
 	})
 	c.write("after")
 	c.end()
+
 	text, err := follower.rest()
 	assert.Error(t, err, "a clean end after %q", text)
 	assert.True(t, strings.HasPrefix("meanwhile after", text), text)
@@ -207,14 +233,17 @@ func TestRemoteFollowerIsAbortedWhenRedisLosesItsData(t *testing.T) {
 // The error event must also pass through an outer compressor.
 func TestMissingStreamEntriesAbortRemoteFollowers(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	all := servePods(t, setup{outer: sitetest.Gzip}, server.Addr(), server.Addr())
 	_, c := all[0].lead(all[0].get("leader"))
 	follower := all[1].send(all[1].get("follower"))
 	awaitMirrored(t, server, 1)
+
 	c.do(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Content-Type", "text/event-stream") })
 	c.write("data: a\n\n")
 	follower.reads("data: a\n\n")
+
 	client := server.Client()
 	for _, stream := range client.Keys(t.Context(), "reqlock:{u}:lock:*").Val() {
 		if client.XLen(t.Context(), stream).Val() > 1 {
@@ -222,6 +251,7 @@ func TestMissingStreamEntriesAbortRemoteFollowers(t *testing.T) {
 			require.NoError(t, client.XAdd(t.Context(), add).Err())
 		}
 	}
+
 	text, err := follower.rest()
 	require.Error(t, err)
 	assert.True(t, strings.HasPrefix(text, "event: error\ndata: {"), text)
@@ -232,19 +262,23 @@ func TestMissingStreamEntriesAbortRemoteFollowers(t *testing.T) {
 // silence of the leader's process.
 func TestPausedClientDoesNotMakeTheLeaderPodLookDead(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	p := setup{start: smallBuffers, guard: []middleware.Option{middleware.WithTTL(ttl)}}
 	all := servePods(t, p, server.Addr(), server.Addr())
 	leader, c := all[0].lead(all[0].get("leader"))
 	follower := all[1].sendBy(all[1].slowClient(), all[1].get("follower"))
 	awaitMirrored(t, server, 1)
+
 	go func() { _, _ = leader.rest() }()
 	c.write("begun ")
 	follower.reads("begun ")
+
 	const blocks, block = 80, 8 << 10 // more than the socket buffers hold, and less than the Sharer keeps
 	for range blocks {
 		c.write(strings.Repeat("x", block))
 	}
+
 	paused := time.Now()
 	require.Eventually(t, func() bool { return time.Since(paused) > 2*ttl }, 3*ttl, ttl/10)
 	c.end()
@@ -253,9 +287,11 @@ func TestPausedClientDoesNotMakeTheLeaderPodLookDead(t *testing.T) {
 
 func TestLateDuplicatesJoinALongAnswer(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	all := servePods(t, setup{}, server.Addr(), server.Addr(), server.Addr())
 	leader, stalled, c := all.share(server)
+
 	var parts []string
 	for chunks := range slices.Chunk(sitetest.ChatChunks(30_001)[:30_000], 100) { // No request joins after the last chunk.
 		part := sitetest.Events(chunks)
@@ -263,10 +299,12 @@ func TestLateDuplicatesJoinALongAnswer(t *testing.T) {
 		leader.reads(part)
 		parts = append(parts, part)
 	}
+
 	followers := []*visitor{stalled, all[0].send(all[0].get("late")), all[2].send(all[2].get("late"))}
 	for _, v := range followers {
 		require.Equal(t, "joined", v.head().Header.Get(middleware.RoleHeader))
 	}
+
 	c.end()
 	for _, v := range followers {
 		for _, part := range parts {
@@ -274,6 +312,7 @@ func TestLateDuplicatesJoinALongAnswer(t *testing.T) {
 		}
 		assert.Empty(t, v.whole())
 	}
+
 	for _, stream := range server.Keys("*:lock:*") {
 		assert.Less(t, server.Client().MemoryUsage(t.Context(), stream, 0).Val(), int64(2<<20))
 	}
@@ -297,6 +336,7 @@ func documentedRights(t *testing.T) []any {
 // handler for its own requests.
 func TestPodsWithRestrictedACLRights(t *testing.T) {
 	t.Parallel()
+
 	for _, streams := range []bool{true, false} {
 		server := redistest.Start(t)
 		rights := append([]any{"ACL", "SETUSER", "reqlock", "on", ">secret"}, documentedRights(t)...)
@@ -304,6 +344,7 @@ func TestPodsWithRestrictedACLRights(t *testing.T) {
 			rights = append(rights, "-xadd", "-xread")
 		}
 		require.NoError(t, server.Client().Do(t.Context(), rights...).Err())
+
 		var all pods
 		var reports atomic.Int32
 		for range 2 {
@@ -316,6 +357,7 @@ func TestPodsWithRestrictedACLRights(t *testing.T) {
 			}))
 			all = append(all, serve(t, setup{locker: locks}))
 		}
+
 		leader, c := all[0].lead(all[0].get("leader"))
 		other := all[1].send(all[1].get("other"))
 		if streams {
@@ -326,10 +368,12 @@ func TestPodsWithRestrictedACLRights(t *testing.T) {
 			assert.Equal(t, []string{"shared", "shared"}, readAll([]*visitor{leader, other}))
 			continue
 		}
+
 		all[1].awaitWaiters(1)
 		assert.NotZero(t, reports.Load())
 		c.write("one")
 		c.end()
+
 		_, c = all.next()
 		c.write("another")
 		c.end()

@@ -111,15 +111,18 @@ func awaitMirrored(t *testing.T, server *redistest.Server, processes int) {
 
 func TestPodsShareOneResponse(t *testing.T) {
 	t.Parallel()
+
 	for _, streams := range []bool{false, true} {
 		t.Run(fmt.Sprintf("streams=%v", streams), func(t *testing.T) {
 			server := redistest.Start(t)
 			all := servePods(t, setup{}, server.Addr(), server.Addr(), server.Addr())
+
 			visitors := make([]*visitor, 200)
 			for i := range visitors {
 				visitors[i] = all[i%3].send(all[i%3].request(http.MethodPost, "/", "hello"))
 			}
 			_, c := all.next()
+
 			for i, s := range all {
 				viewers := len(visitors) / 3
 				if i < len(visitors)%3 {
@@ -131,6 +134,7 @@ func TestPodsShareOneResponse(t *testing.T) {
 				s.awaitViewers(viewers)
 			}
 			awaitMirrored(t, server, 2)
+
 			text := c.writeTokens(streams)
 			c.end()
 			requireShared(t, visitors, text)
@@ -148,11 +152,13 @@ func TestUnjoinableDuplicateWaitsWithoutPolling(t *testing.T) {
 		first, c := s.lead(s.get("first"))
 		c.do(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Set-Cookie", "a=b") })
 		c.write("private")
+
 		before, start := s.locks.acquires.Load(), time.Now()
 		second := s.send(s.get("second"))
 		assert.Equal(t, http.StatusTooManyRequests, second.head().StatusCode)
 		assert.Equal(t, wait, time.Since(start))
 		assert.Less(t, s.locks.acquires.Load()-before, int32(10))
+
 		c.end()
 		assert.Equal(t, "private", first.whole())
 	})
@@ -160,18 +166,22 @@ func TestUnjoinableDuplicateWaitsWithoutPolling(t *testing.T) {
 
 func TestPodsJoinARequestThatInterruptedAnother(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	p := setup{guard: []middleware.Option{middleware.WithInterrupt(patience)}}
 	all := servePods(t, p, server.Addr(), server.Addr())
 	old, c := all[0].lead(all[0].request(http.MethodPost, "/", "old"))
+
 	leader := all[0].send(all[0].request(http.MethodPost, "/", "new"))
 	all[0].await(c.r.Context().Done(), "the end of the handler's context")
 	c.end()
 	assert.Equal(t, http.StatusConflict, old.head().StatusCode)
+
 	own := all[0].next()
 	follower := all[1].send(all[1].request(http.MethodPost, "/", "new"))
 	awaitMirrored(t, server, 1)
 	require.NoError(t, own.r.Context().Err())
+
 	own.write("whole")
 	own.end()
 	assert.Equal(t, []string{"whole", "whole"}, readAll([]*visitor{leader, follower}))
@@ -181,11 +191,13 @@ func TestPodsJoinARequestThatInterruptedAnother(t *testing.T) {
 // The interrupt arrives immediately, not with the next renewal.
 func TestPodsInterruptAnUnsharedRequest(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	all := servePods(t, setup{guard: []middleware.Option{middleware.WithTTL(time.Hour)}}, server.Addr(), server.Addr())
 	part := all[0].get("part")
 	part.Header.Set("Range", "bytes=0-1")
 	v, c := all[0].lead(part)
+
 	held, err := all[1].guard.Interrupt(t.Context(), "u")
 	require.NoError(t, err)
 	require.True(t, held)
@@ -202,6 +214,7 @@ func TestPodsThatFollowEachOtherDoNotDeadlock(t *testing.T) {
 		for _, link := range links {
 			link.Delay(50*time.Millisecond, 50*time.Millisecond) // both pods send their request before either gets a reply
 		}
+
 		for _, s := range all {
 			s.requireServes() // opens the pod's connections and inbox
 		}
@@ -215,6 +228,7 @@ func TestPodsThatFollowEachOtherDoNotDeadlock(t *testing.T) {
 		_, err = there.Acquire(t.Context(), "u", o)
 		var same *lock.SameError
 		require.ErrorAs(t, err, &same)
+
 		o.Except, o.Wait = []string{same.Run}, time.Minute
 		ctx, leave := context.WithCancel(t.Context())
 		var waiter sync.WaitGroup
@@ -229,12 +243,14 @@ func TestPodsThatFollowEachOtherDoNotDeadlock(t *testing.T) {
 			viewers := all[0].sharer.Viewers() + all[1].sharer.Viewers()
 			return waiting == 1 && viewers == 3 // includes the mirror for the other pod
 		}, 2*patience, time.Millisecond)
+
 		leave()
 		require.NoError(t, holder.Release(t.Context()))
 		_, c := all.next()
 		c.write("whole")
 		c.end()
 		assert.Equal(t, []string{"whole", "whole"}, readAll(visitors))
+
 		for _, s := range all {
 			s.awaitViewers(0)
 		}
@@ -245,14 +261,17 @@ func TestPodsThatFollowEachOtherDoNotDeadlock(t *testing.T) {
 // left.
 func TestPodsWithTwoSharersOnOneLocker(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	locks := openLocks(t, &redis.Options{Addr: server.Addr()})
 	_ = serve(t, setup{locker: locks})
 	second := serve(t, setup{locker: locks})
 	leader, follower, c := append(pods{second}, servePods(t, setup{}, server.Addr())...).share(server)
+
 	c.write("one,")
 	leader.reads("one,")
 	follower.reads("one,")
+
 	leader.disconnect()
 	follower.disconnect()
 	second.await(c.r.Context().Done(), "the end of the handler's context")
@@ -263,18 +282,22 @@ func TestPodsWithTwoSharersOnOneLocker(t *testing.T) {
 // process must not keep the leader's handler running.
 func TestPodLeavesTheRunWhenTheFollowReplyIsLost(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
 	all := servePods(t, setup{}, server.Addr(), proxy.Addr())
 	leader, c := all[0].lead(all[0].get("leader"))
+
 	proxy.Lose("Silence") // a field of the reply
 	follower := all[1].send(all[1].get("follower"))
 	all[1].awaitWaiters(1)
 	awaitMirrored(t, server, 1) // the leader's pod has accepted the follower
 	all[0].awaitViewers(1)
+
 	leader.disconnect()
 	all[0].await(c.r.Context().Done(), "the end of the handler's context")
 	c.end()
+
 	at, own := all.next()
 	assert.Same(t, all[1], at)
 	own.write("own")
@@ -285,14 +308,17 @@ func TestPodLeavesTheRunWhenTheFollowReplyIsLost(t *testing.T) {
 // Equal requests in different processes wait behind a third request, and then share one response.
 func TestPodsJoinAWaitingLeader(t *testing.T) {
 	t.Parallel()
+
 	addr := redistest.Start(t).Addr()
 	all := servePods(t, setup{}, addr, addr, addr)
 	a := all[0].send(all[0].request(http.MethodPost, "/", "A"))
 	_, first := all.next()
+
 	b := all[1].send(all[1].request(http.MethodPost, "/", "B"))
 	all[1].awaitWaiters(1)
 	c := all[2].send(all[2].request(http.MethodPost, "/", "B"))
 	all[1].awaitViewers(2)
+
 	first.write("a")
 	first.end()
 	at, second := all.next()
@@ -314,15 +340,18 @@ func (all pods) respondTo(v *visitor, text string) {
 
 func TestRemoteFollowerKeepsTheQueuePositionWhenTheLeaderLeaves(t *testing.T) {
 	t.Parallel()
+
 	addr := redistest.Start(t).Addr()
 	all := servePods(t, setup{}, addr, addr, addr)
 	_, first := all[0].lead(all[0].request(http.MethodPost, "/", "A"))
+
 	b := all[1].send(all[1].request(http.MethodPost, "/", "B"))
 	all[1].awaitWaiters(1)
 	c := all[2].send(all[2].request(http.MethodPost, "/", "B"))
 	all[1].awaitViewers(2)
 	d := all[2].send(all[2].request(http.MethodPost, "/", "D"))
 	all[2].awaitWaiters(1)
+
 	b.disconnect()
 	all[1].awaitViewers(1)
 	first.end()
@@ -352,6 +381,7 @@ func TestFollowerOfARejectedLeaderQueuesByArrivalTime(t *testing.T) {
 		all, _ := servePodsInBubble(t, setup{}, 3)
 		deadline, endWait := context.WithCancel(t.Context())
 		all[2].locks.Locker = impatientLocker{all[2].locks.Locker, deadline}
+
 		_, first := all[0].lead(all[0].request(http.MethodPost, "/", "A"))
 		b := all[2].send(all[2].request(http.MethodPost, "/", "B"))
 		synctest.Wait()
@@ -360,10 +390,12 @@ func TestFollowerOfARejectedLeaderQueuesByArrivalTime(t *testing.T) {
 		time.Sleep(time.Millisecond)
 		d := all[0].send(all[0].request(http.MethodPost, "/", "D"))
 		all[0].awaitWaiters(1)
+
 		endWait()
 		assert.Equal(t, http.StatusTooManyRequests, b.head().StatusCode)
 		all[1].awaitWaiters(1) // instead of b
 		synctest.Wait()
+
 		first.end()
 		all.respondTo(c, "b")
 		all.respondTo(d, "d")

@@ -16,6 +16,7 @@ import (
 // Processes share responses with Cluster and Sentinel, but not with a quorum.
 func TestPodsByTopology(t *testing.T) {
 	t.Parallel()
+
 	tests := []struct {
 		name   string
 		start  func(t *testing.T) (open func() (*redislock.Locker, error))
@@ -37,6 +38,7 @@ func TestPodsByTopology(t *testing.T) {
 			return func() (*redislock.Locker, error) { return redislock.NewQuorum(clients) }
 		}, false},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			open := tt.start(t)
@@ -47,6 +49,7 @@ func TestPodsByTopology(t *testing.T) {
 				t.Cleanup(func() { _ = locks.Close() })
 				all = append(all, serve(t, setup{locker: locks}))
 			}
+
 			leader, c := all[0].lead(all[0].get("leader"))
 			other := all[1].send(all[1].get("other"))
 			if !tt.follow {
@@ -59,12 +62,15 @@ func TestPodsByTopology(t *testing.T) {
 				assert.Equal(t, []string{"one", "another"}, readAll([]*visitor{leader, other}))
 				return
 			}
+
 			all[0].awaitViewers(2)
 			c.write("a")
 			other.reads("a")
+
 			leader.disconnect()
 			c.write("b")
 			other.reads("b")
+
 			c.end()
 			assert.Empty(t, other.whole())
 			assert.Equal(t, "joined", other.role())

@@ -44,6 +44,7 @@ func (v *visitor) result() (a result) {
 func TestSharedResponseEqualsTheUnguardedResponse(t *testing.T) {
 	write := func(w io.Writer, text string) { _, _ = io.WriteString(w, text) }
 	flush := func(w http.ResponseWriter) { _ = http.NewResponseController(w).Flush() }
+
 	tests := []struct {
 		name, method string
 		handler      func(http.ResponseWriter)
@@ -115,11 +116,13 @@ func TestSharedResponseEqualsTheUnguardedResponse(t *testing.T) {
 		}},
 		{"hints only", "GET", func(w http.ResponseWriter) { w.WriteHeader(http.StatusEarlyHints) }},
 	}
+
 	eachProtocol(t, func(t *testing.T, p setup) {
 		for _, tt := range tests {
 			if p.http2 && strings.HasSuffix(tt.name, "HTTP1") {
 				continue // HTTP/2 also loses the earlier writes
 			}
+
 			t.Run(tt.name, func(t *testing.T) {
 				s := serve(t, p)
 				request := func() *http.Request { return s.request(tt.method, "/", "") }
@@ -127,9 +130,11 @@ func TestSharedResponseEqualsTheUnguardedResponse(t *testing.T) {
 				r := request()
 				r.URL.Host = plain.Listener.Addr().String()
 				want := s.sendBy(plain.Client(), r).result()
+
 				leader, c := s.lead(request())
 				follower := s.send(request())
 				s.awaitViewers(2)
+
 				c.do(func(w http.ResponseWriter, _ *http.Request) { tt.handler(w) })
 				c.end()
 				assert.Equal(t, want, leader.result(), "leader")
@@ -144,6 +149,7 @@ func TestSharedResponseEqualsTheUnguardedResponse(t *testing.T) {
 func TestEarlyHintsReachOnlyTheLeader(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		s := serve(t, p)
+
 		hints := make(map[string]*atomic.Int32)
 		send := func(name string) *visitor {
 			n := new(atomic.Int32)
@@ -158,14 +164,17 @@ func TestEarlyHintsReachOnlyTheLeader(t *testing.T) {
 				},
 			})))
 		}
+
 		leader := send("leader")
 		c := s.next()
 		follower := send("follower")
 		s.awaitViewers(2)
+
 		c.do(func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Link", "</style.css>")
 			w.WriteHeader(http.StatusEarlyHints)
 		})
+
 		late := send("late")
 		s.awaitViewers(3)
 		c.do(func(w http.ResponseWriter, _ *http.Request) {
@@ -173,6 +182,7 @@ func TestEarlyHintsReachOnlyTheLeader(t *testing.T) {
 			_, _ = io.WriteString(w, "made")
 		})
 		c.end()
+
 		for _, v := range []*visitor{leader, follower, late} {
 			assert.Equal(t, http.StatusCreated, v.head().StatusCode)
 			assert.Equal(t, "made", v.whole())
@@ -191,10 +201,12 @@ func TestLargeBinaryResponseReachesAllClients(t *testing.T) {
 		data := []byte(sitetest.Noise(5 << 20))
 		leader, c := s.lead(s.get("leader"))
 		all := append(s.join(2), leader)
+
 		done := c.begin(func(w http.ResponseWriter, _ *http.Request) {
 			_, err := io.Copy(w, bytes.NewReader(data))
 			assert.NoError(t, err)
 		})
+
 		sums := make(chan [32]byte, len(all))
 		for _, v := range all {
 			go func() {
@@ -203,6 +215,7 @@ func TestLargeBinaryResponseReachesAllClients(t *testing.T) {
 				sums <- sha256.Sum256([]byte(text))
 			}()
 		}
+
 		s.await(done, "the handler")
 		c.end()
 		for range all {
@@ -234,9 +247,11 @@ func TestOuterHeadersAreNotShared(t *testing.T) {
 			r.Header.Set("Origin", "https://a.example")
 			return r
 		}
+
 		leader, c := s.lead(request("one"))
 		followers := map[string]*visitor{"two": s.send(request("two")), "three": s.send(request("three"))}
 		s.awaitViewers(3)
+
 		c.do(func(w http.ResponseWriter, _ *http.Request) {
 			h := w.Header()
 			h.Add("Vary", "Accept")
@@ -247,6 +262,7 @@ func TestOuterHeadersAreNotShared(t *testing.T) {
 			h.Set("X-New", "too late")
 		})
 		c.end()
+
 		followers["one"] = leader
 		for name, v := range followers {
 			resp := v.head()
@@ -292,12 +308,14 @@ func TestFollowersReceiveTheirAcceptedEncoding(t *testing.T) {
 					r.Header.Set("Accept-Encoding", encoding)
 					return r
 				}
+
 				for _, encoding := range []string{"gzip", "identity"} {
 					v, c := s.lead(request(encoding))
 					all := []*visitor{v, s.send(request(encoding)), s.send(request(encoding))}
 					s.awaitViewers(3)
 					other := s.send(request("gzip, identity")) // does not join
 					s.awaitViewers(4)
+
 					c.write("first,")
 					bodies := make([]io.Reader, len(all))
 					for i, v := range all {
@@ -309,6 +327,7 @@ func TestFollowersReceiveTheirAcceptedEncoding(t *testing.T) {
 						require.NoError(t, err)
 						assert.Equal(t, "first,", string(got))
 					}
+
 					c.write("second")
 					c.end()
 					for _, body := range bodies {
@@ -316,6 +335,7 @@ func TestFollowersReceiveTheirAcceptedEncoding(t *testing.T) {
 						assert.NoError(t, err)
 						assert.Equal(t, "second", string(got))
 					}
+
 					c = s.next()
 					c.write("other")
 					c.end()
@@ -347,9 +367,11 @@ func TestAbortIsVisibleThroughGzip(t *testing.T) {
 			r.Header.Set("Accept-Encoding", "gzip")
 			return r
 		}
+
 		leader, c := s.lead(request())
 		follower := s.send(request())
 		s.awaitViewers(2)
+
 		c.write("half")
 		c.begin(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
 		for _, v := range []*visitor{leader, follower} {
@@ -364,6 +386,7 @@ func TestResponseControllerReachesTheConnection(t *testing.T) {
 	eachProtocol(t, func(t *testing.T, p setup) {
 		s := serve(t, p)
 		v, c := s.lead(s.get(""))
+
 		c.do(func(w http.ResponseWriter, _ *http.Request) {
 			out := http.NewResponseController(w)
 			assert.NoError(t, out.SetReadDeadline(time.Time{}))

@@ -25,14 +25,17 @@ func TestEqualRequestsShareOneResponse(t *testing.T) {
 		for _, streams := range []bool{false, true} {
 			t.Run(fmt.Sprintf("streams=%v", streams), func(t *testing.T) {
 				s := serve(t, p)
+
 				// Without an open connection, the HTTP/2 client would start one TLS handshake per request.
 				s.requireServes()
+
 				all := make([]*visitor, 200)
 				for i := range all {
 					all[i] = s.send(s.request(http.MethodPost, "/", "hello"))
 				}
 				c := s.next()
 				s.awaitViewers(len(all))
+
 				text := c.writeTokens(streams)
 				c.end()
 				requireShared(t, all, text)
@@ -51,6 +54,7 @@ func TestNewPanicsOnInvalidOptions(t *testing.T) {
 		{"kept", []join.Option{join.WithKept(16<<10 - 1)}, []string{"WithKept: 16383 bytes"}},
 		{"several errors", []join.Option{join.WithPrivate(), nil, join.WithKept(-1)}, []string{"option 2 of 3 is nil", "WithKept: -1 bytes"}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			defer func() {
@@ -74,6 +78,7 @@ func (s *site) requireSeparate(first *visitor, c *call, second *visitor) {
 	c.end()
 	assert.NotContains(s.t, first.whole(), "second")
 	assert.NotEqual(s.t, "joined", first.role())
+
 	c = s.next()
 	c.do(respondWith("second"))
 	c.end()
@@ -127,10 +132,12 @@ func (s *site) requireNotJoinable(request func() *http.Request, body string) {
 	second := s.send(request())
 	s.awaitWaiters(1)
 	s.awaitViewers(0)
+
 	for i, v := range []*visitor{first, second} {
 		if i > 0 {
 			c = s.next()
 		}
+
 		run := fmt.Sprintf("run %d", i)
 		c.do(func(w http.ResponseWriter, r *http.Request) {
 			got, err := io.ReadAll(r.Body)
@@ -164,9 +171,11 @@ func TestHandlerReceivesTheWholeRequestBody(t *testing.T) {
 				p.key = key
 				s := serve(t, p)
 				body := `{"user":"u","prompt":"` + strings.Repeat("long ", 50_000) + `"}`
+
 				leader, c := s.lead(s.request(http.MethodPost, "/", body))
 				follower := s.send(s.request(http.MethodPost, "/", body))
 				s.awaitViewers(2)
+
 				for i, v := range []*visitor{leader, follower} {
 					if i > 0 {
 						c = s.next()
@@ -192,9 +201,11 @@ func TestTruncatedRequestBodyCountsAsDisconnect(t *testing.T) {
 	conn, err := net.Dial("tcp", s.Listener.Addr().String())
 	require.NoError(t, err)
 	defer func() { _ = conn.Close() }()
+
 	_, err = io.WriteString(conn, "POST / HTTP/1.1\r\nHost: h\r\nX-User: u\r\nContent-Length: 10\r\n\r\nhalf")
 	require.NoError(t, err)
 	require.NoError(t, conn.(*net.TCPConn).CloseWrite())
+
 	resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
 	require.NoError(t, err)
 	defer func() { _ = resp.Body.Close() }()
@@ -211,6 +222,7 @@ func TestBodyReadErrorReachesTheHandler(t *testing.T) {
 			})
 		}
 		s := serve(t, p)
+
 		v, c := s.lead(s.request(http.MethodPost, "/", "too long"))
 		c.do(func(w http.ResponseWriter, r *http.Request) {
 			got, err := io.ReadAll(r.Body)
@@ -229,12 +241,14 @@ func TestFullDuplex(t *testing.T) {
 		s := serve(t, p)
 		in, out := io.Pipe()
 		defer func() { _ = out.Close() }()
+
 		r := s.request(http.MethodPost, "/", "")
 		r.Body, r.ContentLength = in, -1
 		v, c := s.lead(r)
 		c.do(func(w http.ResponseWriter, _ *http.Request) {
 			assert.NoError(t, http.NewResponseController(w).EnableFullDuplex())
 		})
+
 		for i := range 5 {
 			line := fmt.Sprintf("line %d\n", i)
 			done := c.begin(func(w http.ResponseWriter, r *http.Request) {
@@ -244,11 +258,13 @@ func TestFullDuplex(t *testing.T) {
 				_, _ = w.Write(p)
 				assert.NoError(t, http.NewResponseController(w).Flush())
 			})
+
 			_, err := io.WriteString(out, line)
 			require.NoError(t, err)
 			s.await(done, "the echo")
 			v.reads(line)
 		}
+
 		require.NoError(t, out.Close())
 		c.end()
 		assert.Empty(t, v.whole())
@@ -260,12 +276,14 @@ func TestExpect100ContinueIsAnswered(t *testing.T) {
 	conn, err := net.Dial("tcp", s.Listener.Addr().String())
 	require.NoError(t, err)
 	defer func() { _ = conn.Close() }()
+
 	_, err = io.WriteString(conn, "POST / HTTP/1.1\r\nHost: h\r\nX-User: u\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n")
 	require.NoError(t, err)
 	in := bufio.NewReader(conn)
 	resp, err := http.ReadResponse(in, nil)
 	require.NoError(t, err)
 	require.Equal(t, http.StatusContinue, resp.StatusCode)
+
 	_, err = io.WriteString(conn, "body")
 	require.NoError(t, err)
 	c := s.next()
@@ -275,6 +293,7 @@ func TestExpect100ContinueIsAnswered(t *testing.T) {
 		_, _ = w.Write(got)
 	})
 	c.end()
+
 	resp, err = http.ReadResponse(in, nil)
 	require.NoError(t, err)
 	got, err := io.ReadAll(resp.Body)
@@ -288,6 +307,7 @@ func TestFollowersGetEachTokenAsItIsWritten(t *testing.T) {
 		s := serve(t, p)
 		leader, c := s.lead(s.get("leader"))
 		all := append(s.join(2), leader)
+
 		c.do(func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Content-Type", "text/event-stream")
 			w.(http.Flusher).Flush() // sends only the header
@@ -295,6 +315,7 @@ func TestFollowersGetEachTokenAsItIsWritten(t *testing.T) {
 		for _, v := range all {
 			assert.Equal(t, "text/event-stream", v.head().Header.Get("Content-Type"))
 		}
+
 		var written strings.Builder
 		for i := range 5 {
 			token := fmt.Sprintf("data: %d\n\n", i)
@@ -303,10 +324,12 @@ func TestFollowersGetEachTokenAsItIsWritten(t *testing.T) {
 			for _, v := range all {
 				v.reads(token)
 			}
+
 			late := s.join(1)[0] // immediately receives all earlier tokens
 			late.reads(written.String())
 			all = append(all, late)
 		}
+
 		c.end()
 		for _, rest := range readAll(all) {
 			assert.Empty(t, rest)
@@ -318,11 +341,13 @@ func TestLongStreamUsesBoundedMemory(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	eachProtocol(t, func(t *testing.T, p setup) {
 		p.sharer = append(p.sharer, join.WithKept(kept))
 		s := serve(t, p)
 		leader, c := s.lead(s.get("leader"))
 		all := append(s.join(2), leader)
+
 		stream := func(bytes int) {
 			for n := range bytes / piece {
 				c.write(text(n))
@@ -331,10 +356,12 @@ func TestLongStreamUsesBoundedMemory(t *testing.T) {
 				}
 			}
 		}
+
 		stream(kept)
 		early := s.join(1)[0] // the start of the response is still kept
 		all = append(all, early)
 		early.reads(text(0) + text(1) + text(2) + text(3))
+
 		stream(1 << 20)
 		before := inUse().heap
 		stream(8 << 20)
@@ -349,6 +376,7 @@ func TestLongStreamUsesBoundedMemory(t *testing.T) {
 		for _, rest := range readAll(all) {
 			assert.Equal(t, "end", rest)
 		}
+
 		c = s.next()
 		c.write("anew")
 		c.end()

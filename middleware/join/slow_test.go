@@ -28,12 +28,14 @@ func text(n int) string { return strings.Repeat(fmt.Sprintf("%15d\n", n), piece/
 
 func TestSlowClientIsAbortedWithoutAffectingOthers(t *testing.T) {
 	t.Parallel()
+
 	eachProtocol(t, func(t *testing.T, p setup) {
 		for _, slow := range []string{"follower", "leader"} {
 			t.Run(slow, func(t *testing.T) {
 				p := p
 				p.start, p.sharer = smallBuffers, append(p.sharer, join.WithKept(kept))
 				s := serve(t, p)
+
 				var leader *visitor
 				if slow == "leader" {
 					leader = s.sendBy(s.slowClient(), s.get("leader"))
@@ -42,16 +44,19 @@ func TestSlowClientIsAbortedWithoutAffectingOthers(t *testing.T) {
 				}
 				c := s.next()
 				followers := s.join(2)
+
 				laggard, fast := leader, followers
 				if slow == "follower" {
 					laggard, fast = s.sendBy(s.slowClient(), s.get("follower")), append(followers, leader)
 					s.awaitViewers(4)
 				}
+
 				c.write(text(0))
 				laggard.reads(text(0)[:1])
 				for _, v := range fast {
 					v.reads(text(0))
 				}
+
 				const pieces = 512 // 8 MiB
 				for n := 1; n < pieces; n++ {
 					c.write(text(n))
@@ -61,10 +66,12 @@ func TestSlowClientIsAbortedWithoutAffectingOthers(t *testing.T) {
 				}
 				s.awaitViewers(len(fast)) // the slow client is no longer a viewer
 				require.NoError(t, c.r.Context().Err())
+
 				c.end()
 				for _, v := range fast {
 					assert.Empty(t, v.whole())
 				}
+
 				got, err := laggard.rest()
 				assert.Error(t, err, "a clean end after %d bytes", len(got))
 				assert.Less(t, len(got), pieces*piece-1)
@@ -97,6 +104,7 @@ func TestLeaderThatStallsOnSmallEventsDoesNotBlockALaterFollower(t *testing.T) {
 				next.ServeHTTP(w, r)
 			})
 		}})
+
 		leader, c := s.lead(s.get("leader"))
 		c.write("one ")
 		follower := s.join(1)[0]
@@ -113,6 +121,7 @@ func TestLeaderThatStallsOnSmallEventsDoesNotBlockALaterFollower(t *testing.T) {
 // The client's speed and the size of the writes do not matter.
 func TestSingleSlowClientAppliesBackpressure(t *testing.T) {
 	t.Parallel()
+
 	eachProtocol(t, func(t *testing.T, p setup) {
 		for _, tt := range []struct{ kept, write int }{{kept, piece}, {kept, 16 * piece}, {join.DefaultKept, piece}, {join.DefaultKept, 80 * piece}} {
 			t.Run(fmt.Sprintf("%d kept, %d per write", tt.kept, tt.write), func(t *testing.T) {
@@ -121,6 +130,7 @@ func TestSingleSlowClientAppliesBackpressure(t *testing.T) {
 				s := serve(t, p)
 				v := s.sendBy(s.slowClient(), s.get("leader"))
 				c := s.next()
+
 				const pieces = 480
 				each := tt.write / piece
 				done := c.begin(func(w http.ResponseWriter, _ *http.Request) {
@@ -135,6 +145,7 @@ func TestSingleSlowClientAppliesBackpressure(t *testing.T) {
 					}
 					w.(http.Flusher).Flush()
 				})
+
 				for n := range pieces {
 					if n == 10 {
 						select {
@@ -145,6 +156,7 @@ func TestSingleSlowClientAppliesBackpressure(t *testing.T) {
 					}
 					v.reads(text(n))
 				}
+
 				s.await(done, "the handler")
 				c.end()
 				assert.Empty(t, v.whole())
@@ -155,17 +167,20 @@ func TestSingleSlowClientAppliesBackpressure(t *testing.T) {
 
 func TestSlowerClientSetsThePaceAfterTheFastestLeaves(t *testing.T) {
 	t.Parallel()
+
 	eachProtocol(t, func(t *testing.T, p setup) {
 		p.start, p.sharer = smallBuffers, append(p.sharer, join.WithKept(2<<20))
 		s := serve(t, p)
 		fast, c := s.lead(s.get("leader"))
 		slow := s.sendBy(s.slowClient(), s.get("follower"))
 		s.awaitViewers(2)
+
 		const pieces = 512
 		for n := range 32 {
 			c.write(text(n))
 			fast.reads(text(n))
 		}
+
 		done := c.begin(func(w http.ResponseWriter, _ *http.Request) {
 			for n := 32; n < pieces; n++ {
 				_, err := io.WriteString(w, text(n))
@@ -173,10 +188,12 @@ func TestSlowerClientSetsThePaceAfterTheFastestLeaves(t *testing.T) {
 			}
 			w.(http.Flusher).Flush()
 		})
+
 		fast.disconnect()
 		for n := range pieces {
 			slow.reads(text(n))
 		}
+
 		s.await(done, "the handler")
 		c.end()
 		assert.Empty(t, slow.whole())
@@ -185,16 +202,19 @@ func TestSlowerClientSetsThePaceAfterTheFastestLeaves(t *testing.T) {
 
 func TestAbortedLeaderDoesNotKeepTheHandlerRunning(t *testing.T) {
 	t.Parallel()
+
 	eachProtocol(t, func(t *testing.T, p setup) {
 		p.start, p.sharer = smallBuffers, append(p.sharer, join.WithKept(kept))
 		s := serve(t, p)
 		leader := s.sendBy(s.slowClient(), s.get("leader"))
 		c := s.next()
 		follower := s.join(1)[0]
+
 		for n := range 512 {
 			c.write(text(n))
 			follower.reads(text(n))
 		}
+
 		follower.disconnect()
 		s.await(c.r.Context().Done(), "the end of the handler's context")
 		assert.ErrorIs(t, context.Cause(c.r.Context()), context.Canceled)
@@ -208,15 +228,19 @@ func TestAbortedLeaderDoesNotKeepTheHandlerRunning(t *testing.T) {
 func TestLateRequestDoesNotKeepTheHandlerRunning(t *testing.T) {
 	s := serve(t, setup{sharer: []join.Option{join.WithKept(kept)}})
 	leader, c := s.lead(s.get("leader"))
+
 	for n := range 4 * kept / piece {
 		c.write(text(n))
 		leader.reads(text(n))
 	}
+
 	late := s.send(s.get("late"))
 	s.awaitWaiters(1)
+
 	leader.disconnect()
 	s.await(c.r.Context().Done(), "the end of the handler's context")
 	c.end()
+
 	own := s.next()
 	own.write("own")
 	own.end()
@@ -239,6 +263,7 @@ func TestEquallyFastClientsGetAllOfALongResponse(t *testing.T) {
 			}
 		}
 	})))
+
 	for range clients {
 		wg.Go(func() {
 			got := 0
@@ -256,6 +281,7 @@ func TestEquallyFastClientsGetAllOfALongResponse(t *testing.T) {
 
 func TestWriteDeadlineAppliesToFollowers(t *testing.T) {
 	const writeTimeout = 2 * time.Second
+
 	for _, tt := range []struct {
 		name     string
 		deadline time.Time // set before the followers arrive
@@ -271,14 +297,17 @@ func TestWriteDeadlineAppliesToFollowers(t *testing.T) {
 					if !tt.shorten {
 						p.start = func(s *httptest.Server) { s.Config.WriteTimeout = writeTimeout }
 					}
+
 					all, _ := servePodsInBubble(t, p, 2)
 					leader, c := all[0].lead(all[0].get("leader"))
 					c.setWriteDeadline(tt.deadline)
 					clients := []*visitor{leader, all[0].join(1)[0], all[1].join(1)[0]}
+
 					c.write("first")
 					for _, v := range clients {
 						v.reads("first")
 					}
+
 					if tt.shorten {
 						c.setWriteDeadline(time.Now().Add(writeTimeout / 2))
 					}

@@ -42,6 +42,7 @@ func TestPrivateResponsesAreNotShared(t *testing.T) {
 		{"vary", "Vary", "Accept", false, false, true},
 		{"name not canonical", "set-cookie", "id=1", false, false, false},
 	}
+
 	eachProtocol(t, func(t *testing.T, p setup) {
 		for _, tt := range tests {
 			t.Run(tt.name, func(t *testing.T) {
@@ -57,9 +58,11 @@ func TestPrivateResponsesAreNotShared(t *testing.T) {
 						})
 					}
 				}
+
 				s := serve(t, p)
 				leader, c := s.lead(s.get("leader"))
 				all := append(s.join(3), leader)
+
 				runs := 1
 				for {
 					c.do(func(w http.ResponseWriter, _ *http.Request) {
@@ -79,6 +82,7 @@ func TestPrivateResponsesAreNotShared(t *testing.T) {
 					}
 					c, runs = s.next(), runs+1
 				}
+
 				seen := make(map[string]int)
 				for _, v := range all {
 					n := v.head().Header.Get("X-Run")
@@ -102,6 +106,7 @@ func TestCookieWithoutABodyIsNotShared(t *testing.T) {
 	s := serve(t, setup{})
 	leader, c := s.lead(s.get("leader"))
 	follower := s.join(1)[0]
+
 	for i, v := range []*visitor{leader, follower} {
 		if i > 0 {
 			c = s.next()
@@ -115,6 +120,7 @@ func TestCookieWithoutABodyIsNotShared(t *testing.T) {
 
 func TestUnsharedResponseIsReported(t *testing.T) {
 	t.Parallel()
+
 	download := sitetest.Noise(1 << 20)
 	for remedy, respond := range map[string]func(http.ResponseWriter){
 		"join.WithPrivate": func(w http.ResponseWriter) { w.Header().Set("Cache-Control", "no-store") },
@@ -125,8 +131,10 @@ func TestUnsharedResponseIsReported(t *testing.T) {
 		s := serve(t, setup{guard: []middleware.Option{middleware.WithObserver(events.Observe)}})
 		leader, c := s.lead(s.get("leader"))
 		go func() { _, _ = leader.rest() }()
+
 		c.do(func(w http.ResponseWriter, _ *http.Request) { respond(w) })
 		c.write("first")
+
 		duplicate := s.send(s.get("duplicate"))
 		s.awaitWaiters(1)
 		c.end()
@@ -149,9 +157,11 @@ func TestHijackedResponseIsNotShared(t *testing.T) {
 			_ = conn.Close()
 		}
 	}
+
 	s := serve(t, setup{})
 	leader, c := s.lead(s.get("leader"))
 	all := append([]*visitor{leader}, s.join(2)...)
+
 	texts := make(map[string]bool)
 	for i := range all {
 		if i > 0 {
@@ -160,6 +170,7 @@ func TestHijackedResponseIsNotShared(t *testing.T) {
 		c.do(raw(fmt.Sprint("call ", i)))
 		c.end()
 	}
+
 	for _, text := range readAll(all) {
 		texts[text] = true
 	}
@@ -174,6 +185,7 @@ func TestHijackAfterTheHeaderAbortsFollowers(t *testing.T) {
 	follower := s.join(1)[0]
 	c.write("half")
 	follower.reads("half")
+
 	c.do(func(w http.ResponseWriter, _ *http.Request) {
 		conn, rw, err := w.(http.Hijacker).Hijack()
 		if err != nil {
@@ -184,6 +196,7 @@ func TestHijackAfterTheHeaderAbortsFollowers(t *testing.T) {
 		_ = conn.Close()
 	})
 	c.end()
+
 	follower.assertAborted()
 	assert.Equal(t, "halfraw ", leader.whole())
 	s.requireServes()
@@ -193,6 +206,7 @@ func TestHijackedConnectionOutlivesTheHandler(t *testing.T) {
 	s := serve(t, setup{})
 	leader, c := s.lead(s.get("leader"))
 	c.write("half")
+
 	var conn net.Conn
 	c.do(func(w http.ResponseWriter, _ *http.Request) {
 		var err error
@@ -202,6 +216,7 @@ func TestHijackedConnectionOutlivesTheHandler(t *testing.T) {
 	c.end()
 	s.awaitViewers(0)
 	s.requireServes() // shows that the guard has finished the first request and released the key
+
 	_, err := io.WriteString(conn, "4\r\nraw \r\n0\r\n\r\n")
 	require.NoError(t, err)
 	require.NoError(t, conn.Close())

@@ -86,10 +86,12 @@ func (b *backend) acquire(key string, s *toyLease) error {
 		return err
 	}
 	defer b.mu.Unlock()
+
 	r := b.live(key)
 	if r != nil && b.fault != "a held key is granted again" {
 		return lock.ErrBusy
 	}
+
 	b.records[key] = &record{holder: s, expires: time.Now().Add(s.ttl), interrupted: b.hasInterrupter(key, s)}
 	b.dequeue(key, s)
 	if b.fault != "fences repeat" {
@@ -104,6 +106,7 @@ func (b *backend) extend(key string, s *toyLease) (interrupted bool, err error) 
 		return false, err
 	}
 	defer b.mu.Unlock()
+
 	r, err := b.recordOf(key, s)
 	switch {
 	case b.fault == "renewal reacquires a lost lease" && r == nil:
@@ -116,6 +119,7 @@ func (b *backend) extend(key string, s *toyLease) (interrupted bool, err error) 
 	case err != nil:
 		return false, err
 	}
+
 	r.expires = time.Now().Add(s.ttl)
 	return r.interrupted || b.marked[key], nil
 }
@@ -125,6 +129,7 @@ func (b *backend) release(key string, s *toyLease) error {
 		return err
 	}
 	defer b.mu.Unlock()
+
 	if b.fault == "Work outlives its lease" && s.intent.work != "" {
 		b.ended[key] = s
 	}
@@ -175,14 +180,17 @@ func (b *backend) enqueue(key string, s *toyLease, o lock.Options) error {
 	if b.fault == "SameError is late for a call with Wait" {
 		defer func() { time.Sleep(min(o.Wait, 3*time.Second)) }()
 	}
+
 	if err := b.lock(); err != nil {
 		return err
 	}
 	defer b.mu.Unlock()
+
 	s.intent = intent{o.Work, fmt.Sprintf("%p", s), o.Interrupt}
 	if b.fault == "a holder with equal Work is interrupted" {
 		b.interruptHolder(key, s, o)
 	}
+
 	if run := b.sameRun(key, s, o); run != "" {
 		if b.fault == "SameError.Run changes" {
 			run = s.intent.run
@@ -192,11 +200,13 @@ func (b *backend) enqueue(key string, s *toyLease, o lock.Options) error {
 		}
 		return &lock.SameError{Run: run}
 	}
+
 	if b.fault == "comparing Work and queueing are not atomic" && o.Work != "" {
 		b.mu.Unlock()
 		time.Sleep(time.Millisecond)
 		b.mu.Lock()
 	}
+
 	if o.Wait > 0 {
 		b.waiting[key] = append(b.waiting[key], s)
 	}
@@ -209,6 +219,7 @@ func (b *backend) sameRun(key string, s *toyLease, o lock.Options) string {
 	if b.fault == "Work is ignored" || o.Work == "" && b.fault != "empty Work counts as equal" {
 		return ""
 	}
+
 	ahead := b.waiting[key]
 	if b.fault == "the Work of waiters is ignored" {
 		ahead = nil
@@ -219,6 +230,7 @@ func (b *backend) sameRun(key string, s *toyLease, o lock.Options) string {
 	if ended := b.ended[key]; ended != nil {
 		ahead = append(slices.Clip(ahead), ended)
 	}
+
 	for _, other := range ahead {
 		excepted := slices.Contains(o.Except, other.intent.run) || slices.Contains(o.Except, lock.AnyRun)
 		switch b.fault {
@@ -227,6 +239,7 @@ func (b *backend) sameRun(key string, s *toyLease, o lock.Options) string {
 		case "Except exempts all runs":
 			excepted = len(o.Except) > 0
 		}
+
 		equal := other.intent.work == o.Work || b.fault == "different Work counts as equal" && other.intent.work != ""
 		if b.fault == workIsLocal && other.toy != s.toy {
 			continue

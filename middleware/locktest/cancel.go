@@ -29,18 +29,22 @@ func doneContext(t *testing.T, f Fixture) {
 		res := await(t, acquireAsync(ctx, f.Locker, "key", o), margin, "the result of a call with a cancelled context")
 		requireDenied(t, res.lease, res.err, errCancelled)
 	}
+
 	for _, o := range all {
 		requireCause(o)
 		requireFree(t, f.Locker, "key")
 	}
+
 	lease := hold(t, f.Locker, "key", longTTL)
 	for _, o := range all {
 		requireCause(o)
 	}
+
 	waiter := enqueue(t.Context(), t, f.Locker, "key", 1)
 	for _, o := range all {
 		requireCause(o)
 	}
+
 	release(t, lease)
 	release(t, awaitLease(t, waiter, eventTimeout, "the waiter's lease"))
 	requireFree(t, f.Locker, "key")
@@ -73,9 +77,11 @@ func cancelWaitingPeer(t *testing.T, f Fixture) {
 			waiters[caller] = acquireAsync(contexts[caller], f.Locker, "key", lock.Options{TTL: longTTL, Wait: eventTimeout})
 			spin(2 * time.Millisecond)
 		}
+
 		cancel(errCancelled)
 		res := await(t, waiters[0], margin, "the end of a cancelled wait")
 		requireDenied(t, res.lease, res.err, errCancelled)
+
 		release(t, lease)
 		release(t, awaitLease(t, waiters[1], eventTimeout, "the remaining waiter's lease"))
 		requireFree(t, f.Peer, "key")
@@ -108,9 +114,11 @@ func cancelAnyMoment(t *testing.T, f Fixture) {
 		if round%2 == 1 {
 			o.Work = fmt.Sprint("round ", round)
 		}
+
 		results := acquireAsync(ctx, f.Locker, "key", o)
 		spin(rand.N(usual + 1))
 		cancel(errCancelled)
+
 		res := await(t, results, eventTimeout, "the result of a cancelled call")
 		if res.err == nil {
 			release(t, res.lease)
@@ -128,11 +136,13 @@ func cancelWhenGranted(t *testing.T, f Fixture) {
 		ctx, cancel := context.WithCancelCause(t.Context())
 		cancelled := enqueue(ctx, t, f.Locker, "key", 1)
 		remaining := enqueue(t.Context(), t, f.Locker, "key", 2)
+
 		released := make(chan error, 1)
 		go func() { released <- lease.Release(t.Context()) }()
 		spin(delay/2 + rand.N(delay+1))
 		cancel(errCancelled)
 		require.NoError(t, <-released)
+
 		res := await(t, cancelled, eventTimeout, "the result of a cancelled waiter")
 		if res.err == nil {
 			release(t, res.lease)
@@ -151,11 +161,13 @@ func cancelWhenReleasedPeer(t *testing.T, f Fixture) {
 		lease := hold(t, f.Peer, "key", longTTL)
 		ctx, cancel := context.WithCancelCause(t.Context())
 		cancelled := acquireAsync(ctx, f.Locker, "key", lock.Options{TTL: longTTL, Wait: eventTimeout})
+
 		released := make(chan error, 1)
 		go func() { released <- lease.Release(t.Context()) }()
 		spin(rand.N(2 * time.Millisecond))
 		cancel(errCancelled)
 		require.NoError(t, <-released)
+
 		res := await(t, cancelled, eventTimeout, "the result of a cancelled waiter")
 		if res.err == nil {
 			release(t, res.lease)
@@ -176,6 +188,7 @@ func cancelAffectsOnlyItsCall(t *testing.T, f Fixture) {
 			cancelled = append(cancelled, acquireAsync(ctx, f.Locker, "key", lock.Options{TTL: longTTL}))
 			remaining = append(remaining, acquireAsync(t.Context(), f.Locker, "key", lock.Options{TTL: longTTL}))
 		}
+
 		cancel(errCancelled)
 		var leases []lock.Lease
 		for i, c := range append(cancelled, remaining...) {
@@ -188,6 +201,7 @@ func cancelAffectsOnlyItsCall(t *testing.T, f Fixture) {
 				requireDenied(t, res.lease, res.err, lock.ErrBusy)
 			}
 		}
+
 		require.LessOrEqual(t, len(leases), 1)
 		for _, lease := range leases {
 			release(t, lease)

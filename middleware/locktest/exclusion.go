@@ -33,6 +33,7 @@ func contend(t *testing.T, lockers []lock.Locker, keys []string, workers, rounds
 				if !assert.NoError(t, err) {
 					return
 				}
+
 				inside(k, lease)
 				assert.NoError(t, lease.Release(t.Context()))
 			}
@@ -47,6 +48,7 @@ func neverOverlapPeer(t *testing.T, f Fixture) { overlap(t, f.Locker, f.Peer) }
 
 func overlap(t *testing.T, lockers ...lock.Locker) {
 	const workers, rounds = 24, 20
+
 	// The fields are not synchronized, so that the race detector reports two concurrent holders
 	// even if the assertions miss them.
 	type guarded struct {
@@ -56,6 +58,7 @@ func overlap(t *testing.T, lockers ...lock.Locker) {
 	}
 	keys := []string{"a", "b", "c"}
 	cells := make([]guarded, len(keys))
+
 	contend(t, lockers, keys, workers, rounds, func(key int, lease lock.Lease) {
 		c := &cells[key]
 		assert.False(t, c.inside, "two callers hold the key concurrently")
@@ -68,6 +71,7 @@ func overlap(t *testing.T, lockers ...lock.Locker) {
 		c.count = count + 1
 		c.inside = false
 	})
+
 	total := 0
 	for _, c := range cells {
 		total += c.count
@@ -110,6 +114,7 @@ func thousandsOfKeys(t *testing.T, f Fixture) {
 		}
 		wg.Wait()
 	}
+
 	key := func(i int) string { return fmt.Sprintf("key-%d", i) }
 	try := func(i int) (lock.Lease, error) {
 		return f.Locker.Acquire(t.Context(), key(i), lock.Options{TTL: longTTL})
@@ -122,10 +127,12 @@ func thousandsOfKeys(t *testing.T, f Fixture) {
 		assert.NoError(t, err)
 	})
 	require.False(t, t.Failed(), "all keys must be held concurrently")
+
 	each(func(i int) {
 		_, err := try(i)
 		assert.ErrorIs(t, err, lock.ErrBusy)
 	})
+
 	each(func(i int) { assert.NoError(t, leases[i].Release(t.Context())) })
 	each(func(i int) {
 		lease, err := try(i)
@@ -145,6 +152,7 @@ func anyBytes(t *testing.T, f Fixture) {
 		"\xff", "\xfe", "\xff\xfe", "\ufffd", "é", "e\u0301",
 		long, long + "1", long + "2", string(sum[:]), hex.EncodeToString(sum[:]),
 	}
+
 	leases := make([]lock.Lease, len(keys))
 	for i, key := range keys {
 		lease, err := f.Locker.Acquire(t.Context(), key, lock.Options{TTL: longTTL})
@@ -152,6 +160,7 @@ func anyBytes(t *testing.T, f Fixture) {
 		require.True(t, lease.Key() == key, "Key must return the argument of Acquire")
 		leases[i] = lease
 	}
+
 	for i, key := range keys {
 		requireBusy(t, f.Locker, key)
 		release(t, leases[i])

@@ -144,6 +144,7 @@ var faults = []struct{ fault, detectedBy string }{
 // Every case of the suite must fail for at least one faulty Locker.
 func TestSuiteDetectsEachFault(t *testing.T) {
 	t.Parallel()
+
 	covered := make(map[string]bool)
 	for _, f := range faults {
 		covered[f.detectedBy] = true
@@ -155,6 +156,7 @@ func TestSuiteDetectsEachFault(t *testing.T) {
 			assert.Equal(t, caseFailed, exit.ExitCode(), r.out)
 		})
 	}
+
 	for _, name := range locktest.CaseNames() {
 		assert.True(t, covered[name], "no fault shows that %q can fail", name)
 	}
@@ -182,6 +184,7 @@ func TestSuiteAcceptsALockerWhosePoolGrows(t *testing.T) {
 
 func TestLocalWorkSkipsOnlyCasesThatCompareWorkAcrossProcesses(t *testing.T) {
 	t.Parallel()
+
 	for _, tt := range []struct {
 		name    string
 		applies bool

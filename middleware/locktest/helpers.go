@@ -57,11 +57,13 @@ func requireDenied(t *testing.T, lease lock.Lease, err, want error) {
 	if lease != nil {
 		_ = lease.Release(context.WithoutCancel(t.Context()))
 	}
+
 	require.Nil(t, lease, "Acquire returned a lease")
 	require.Error(t, err)
 	if want != nil {
 		require.ErrorIs(t, err, want)
 	}
+
 	for _, other := range []error{lock.ErrBusy, lock.ErrQueueFull, lock.ErrUnavailable} {
 		if want != other {
 			require.NotErrorIs(t, err, other)
@@ -71,6 +73,7 @@ func requireDenied(t *testing.T, lease lock.Lease, err, want error) {
 		require.NotErrorIs(t, err, context.Canceled)
 		require.NotErrorIs(t, err, context.DeadlineExceeded)
 	}
+
 	busy, ok := base.As[*lock.BusyError](err)
 	require.Equal(t, errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrQueueFull), ok, "the error must be a *lock.BusyError exactly if it matches ErrBusy or ErrQueueFull")
 	if ok {

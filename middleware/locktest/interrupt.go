@@ -98,6 +98,7 @@ func checkAcquireInterrupts(t *testing.T, f Fixture, holder, other lock.Locker) 
 			require.Fail(t, "the wait ended before the holder's Release", "%v", res.err)
 		case <-time.After(shortTTL * 3 / 2):
 		}
+
 		release(t, lease)
 		res := await(t, interrupter, eventTimeout, "the interrupting call's lease")
 		require.NoError(t, res.err)
@@ -118,8 +119,10 @@ func checkAcquireInterruptsNext(t *testing.T, f Fixture, other lock.Locker) {
 	for round, interruptions := 0, 0; interruptions < 3 && round < 20; round++ {
 		lease := holdWithWork(t, f.Locker, "key", "a")
 		waiter, _ := enqueueWithWork(t.Context(), t, f.Locker, "key", withWork("b"))
+
 		interrupter := acquireAsync(t.Context(), other, "key", interrupting("c"))
 		requireEnds(t, lease, lock.ErrInterrupted, f.stopsWithin())
+
 		release(t, lease)
 		var res result
 		select {
@@ -152,6 +155,7 @@ func interruptEndsAtGrant(t *testing.T, f Fixture) {
 		lease := holdWithWork(t, f.Locker, "key", "a")
 		interrupter := acquireAsync(t.Context(), l, "key", interrupting("b"))
 		requireEnds(t, lease, lock.ErrInterrupted, f.stopsWithin())
+
 		behind := acquireAsync(t.Context(), l, "key", withWork("c"))
 		release(t, lease)
 		for range 2 {
@@ -231,18 +235,22 @@ func checkAbandonedInterrupt(t *testing.T, f Fixture, holder, other lock.Locker)
 		if !cancelled {
 			o.Wait, want = 2*shortTTL, lock.ErrBusy
 		}
+
 		interrupter := acquireAsync(ctx, other, "key", o)
 		requireEnds(t, lease, lock.ErrInterrupted, f.stopsWithin())
+
 		if cancelled {
 			cancel(errCancelled)
 		}
 		res := await(t, interrupter, 2*shortTTL+margin, "the end of a wait")
 		requireDenied(t, res.lease, res.err, want)
+
 		release(t, lease)
 		res = await(t, waiter, eventTimeout, "the waiter's lease")
 		require.NoError(t, res.err)
 		requireAlive(t, res.lease, shortTTL)
 		release(t, res.lease)
+
 		next := holdWithWork(t, other, "key", "d")
 		requireAlive(t, next, shortTTL)
 		release(t, next)

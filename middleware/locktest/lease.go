@@ -18,8 +18,10 @@ func leaseInContext(t *testing.T, f Fixture) {
 	outer := hold(t, f.Locker, "outer", longTTL)
 	inner, err := f.Locker.Acquire(outer.Context(), "inner", lock.Options{TTL: longTTL})
 	require.NoError(t, err)
+
 	again, err := f.Locker.Acquire(outer.Context(), "outer", lock.Options{TTL: longTTL})
 	requireDenied(t, again, err, lock.ErrBusy) // a key is not re-entrant
+
 	for _, want := range []lock.Lease{outer, inner} {
 		got, ok := lock.From(want.Context())
 		require.True(t, ok)
@@ -28,6 +30,7 @@ func leaseInContext(t *testing.T, f Fixture) {
 	}
 	_, ok := lock.From(t.Context())
 	require.False(t, ok)
+
 	release(t, inner)
 	requireAlive(t, outer, 0)
 	release(t, outer)
@@ -37,14 +40,17 @@ func contextIsChild(t *testing.T, f Fixture) {
 	type name struct{}
 	ctx, cancel := context.WithTimeout(context.WithValue(t.Context(), name{}, "value"), time.Hour)
 	defer cancel()
+
 	lease, err := f.Locker.Acquire(ctx, "key", lock.Options{TTL: longTTL})
 	require.NoError(t, err)
 	require.NoError(t, lease.Context().Err())
 	require.Equal(t, "value", lease.Context().Value(name{}))
+
 	want, _ := ctx.Deadline()
 	got, ok := lease.Context().Deadline()
 	require.True(t, ok, "the context lacks the deadline of its parent")
 	require.Equal(t, want, got)
+
 	release(t, lease)
 	require.NoError(t, ctx.Err(), "Release has cancelled the parent context")
 }
@@ -93,6 +99,7 @@ func releaseConcurrently(t *testing.T, f Fixture) {
 	lease := hold(t, f.Locker, "key", longTTL)
 	first := enqueue(t.Context(), t, f.Locker, "key", 1)
 	second := enqueue(t.Context(), t, f.Locker, "key", 2)
+
 	var wg sync.WaitGroup
 	for range 16 {
 		wg.Go(func() {
@@ -101,9 +108,11 @@ func releaseConcurrently(t *testing.T, f Fixture) {
 		})
 	}
 	wg.Wait()
+
 	res := await(t, first, eventTimeout, "the first waiter's lease")
 	require.NoError(t, res.err)
 	requireQueued(t, f.Locker, "key", 1) // the second still waits
+
 	release(t, res.lease)
 	release(t, awaitLease(t, second, eventTimeout, "the second waiter's lease"))
 	requireFree(t, f.Locker, "key")
@@ -133,16 +142,20 @@ func noGoroutineLeaks(t *testing.T, f Fixture) {
 			cancelled := acquireAsync(ctx, f.Locker, key, lock.Options{Wait: eventTimeout})
 			remaining := acquireAsync(t.Context(), f.Locker, key, lock.Options{Wait: eventTimeout})
 			late := acquireAsync(t.Context(), f.Locker, key, lock.Options{Wait: time.Millisecond})
+
 			requireBusy(t, f.Locker, key)
 			res := await(t, late, eventTimeout, "the end of a short wait")
 			requireDenied(t, res.lease, res.err, lock.ErrBusy)
+
 			cancel(errCancelled)
 			res = await(t, cancelled, eventTimeout, "the end of a cancelled wait")
 			requireDenied(t, res.lease, res.err, errCancelled)
+
 			release(t, lease)
 			release(t, awaitLease(t, remaining, eventTimeout, "a waiter's lease"))
 		}
 	}
+
 	round(3) // Start the Locker's permanent goroutines.
 
 	// A leak adds goroutines in every series of rounds. A connection pool can add many too, for
@@ -156,6 +169,7 @@ func noGoroutineLeaks(t *testing.T, f Fixture) {
 		}
 		counts = append(counts, runtime.NumGoroutine())
 	}
+
 	stacks := make([]byte, 1<<20)
 	stacks = stacks[:runtime.Stack(stacks, true)]
 	require.Failf(t, "goroutines have leaked", "their number grew in each series of %d rounds: %v\n%s", rounds, counts, stacks)

@@ -48,6 +48,7 @@ func Run(t *testing.T, open func(t *testing.T) Fixture) {
 	case (f.Break == nil) != (f.Heal == nil):
 		t.Fatal("locktest: a Fixture must have both Break and Heal, or neither")
 	}
+
 	runCase := func(t *testing.T, name string, run func(*testing.T)) { t.Run(name, run) }
 	if runner, ok := f.Locker.(caseRunner); ok {
 		runCase = runner.RunConformanceCase

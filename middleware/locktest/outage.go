@@ -52,6 +52,7 @@ func requireAllUnavailable(t *testing.T, calls []<-chan result, limit time.Durat
 		}
 		all <- results
 	}()
+
 	for _, res := range await(t, all, limit, what) {
 		requireDenied(t, res.lease, res.err, lock.ErrUnavailable)
 	}
@@ -60,6 +61,7 @@ func requireAllUnavailable(t *testing.T, calls []<-chan result, limit time.Durat
 func outageIsUnavailable(t *testing.T, f Fixture) {
 	release(t, hold(t, f.Locker, "key", longTTL))
 	t.Cleanup(f.Heal)
+
 	f.Break()
 	var waiters []<-chan result
 	for i := range 10 {
@@ -70,6 +72,7 @@ func outageIsUnavailable(t *testing.T, f Fixture) {
 		}
 	}
 	requireAllUnavailable(t, waiters, outageTimeout, "the results of Acquire during an outage")
+
 	err := callInOutage(t, "the result of Interrupt", func() error {
 		_, err := f.Locker.Interrupt(t.Context(), "key")
 		return err
@@ -84,6 +87,7 @@ func outageIsUnavailable(t *testing.T, f Fixture) {
 func cancelDuringOutage(t *testing.T, f Fixture) {
 	release(t, hold(t, f.Locker, "key", longTTL))
 	t.Cleanup(f.Heal)
+
 	f.Break()
 	ctx, cancel := context.WithTimeoutCause(t.Context(), 20*time.Millisecond, errCancelled)
 	defer cancel()
@@ -92,6 +96,7 @@ func cancelDuringOutage(t *testing.T, f Fixture) {
 	if !errors.Is(res.err, errCancelled) {
 		requireDenied(t, res.lease, res.err, lock.ErrUnavailable)
 	}
+
 	f.Heal()
 	for _, l := range f.lockers() {
 		awaitRecovery(t, l, "key") // The cancelled call must not hold the key.
@@ -106,8 +111,10 @@ func outageEndsWaits(t *testing.T, f Fixture) {
 		waiters = append(waiters, acquireAsync(t.Context(), f.Locker, "key", lock.Options{TTL: longTTL, Wait: eventTimeout}))
 	}
 	awaitQueued(t, f.Locker, "key", len(waiters)-1) // The first caller contends with Peer, and does not count.
+
 	f.Break()
 	requireAllUnavailable(t, waiters, 2*outageTimeout, "the end of all waits after the start of an outage")
+
 	f.Heal()
 	_ = lease.Release(t.Context()) // The outage may have ended the lease.
 	awaitRecovery(t, f.Locker, "key")

@@ -41,11 +41,13 @@ func newToys(lifetime context.Context, fault string) locktest.Fixture {
 		marked:  make(map[string]bool),
 		ended:   make(map[string]*toyLease),
 	}
+
 	l := &toy{lifetime: lifetime, fault: fault, backend: b, queues: make(map[string][]*caller)}
 	p := &toy{lifetime: lifetime, fault: fault, backend: b, queues: make(map[string][]*caller)}
 	if fault == "processes do not share the backend" {
 		p.backend = newToys(lifetime, "").Locker.(*toy).backend
 	}
+
 	return locktest.Fixture{
 		Locker: l, Peer: p,
 		LocalWork: fault == workIsLocal,
@@ -64,6 +66,7 @@ func (l *toy) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lea
 	if key == "" && !l.has("an empty key is accepted") {
 		return nil, errors.New("toy: empty key")
 	}
+
 	if l.has("a try uses the context of the previous try") && o.Wait == 0 {
 		l.mu.Lock()
 		ctx, l.tried = cmp.Or(l.tried, ctx), ctx
@@ -78,9 +81,11 @@ func (l *toy) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lea
 		}
 		return nil, context.Cause(ctx)
 	}
+
 	if l.has(poolGrows) && l.count.Add(1) <= 100 {
 		go func() { <-l.lifetime.Done() }() // serves a new connection
 	}
+
 	o = o.WithDefaults()
 	s := &toyLease{toy: l, name: key, ttl: max(o.TTL, time.Millisecond), stop: make(chan struct{}), stopped: make(chan struct{}), done: make(chan struct{})}
 	switch l.fault {
@@ -102,6 +107,7 @@ func (l *toy) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lea
 	if err := l.acquire(ctx, key, s, o); err != nil {
 		return nil, err
 	}
+
 	switch l.fault {
 	case "there are no fences":
 		s.fence = 0
@@ -122,6 +128,7 @@ func (l *toy) acquire(ctx context.Context, key string, s *toyLease, o lock.Optio
 			l.backend.abandon(key, s)
 		}
 	}()
+
 	if !l.has("a held key is granted again") && !(l.has("a try overtakes") && o.Wait == 0) {
 		if s.caller, err = l.enter(ctx, key, o); err != nil {
 			return err
@@ -133,6 +140,7 @@ func (l *toy) acquire(ctx context.Context, key string, s *toyLease, o lock.Optio
 // enter waits until the caller is first in this process's queue.
 func (l *toy) enter(ctx context.Context, key string, o lock.Options) (*caller, error) {
 	c := &caller{ready: make(chan error, 1)}
+
 	l.mu.Lock()
 	queue := l.queues[key]
 	ahead := len(queue)
@@ -147,6 +155,7 @@ func (l *toy) enter(ctx context.Context, key string, o lock.Options) (*caller, e
 		l.mu.Unlock()
 		return nil, &lock.BusyError{Err: lock.ErrQueueFull, Ahead: ahead}
 	}
+
 	l.queues[key] = append(queue, c)
 	l.mu.Unlock()
 	if ahead == 0 {
@@ -169,6 +178,7 @@ func (l *toy) enter(ctx context.Context, key string, o lock.Options) (*caller, e
 	case <-timer.C:
 	case <-ctx.Done():
 	}
+
 	switch {
 	case l.has("a cancelled waiter stays in the queue"):
 	case l.has("a waiter cancelled during the hand-off stays first") && l.first(key) == c:
@@ -185,6 +195,7 @@ func (l *toy) enter(ctx context.Context, key string, o lock.Options) (*caller, e
 func (l *toy) leave(key string, c *caller) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	queue := l.queues[key]
 	i := slices.Index(queue, c)
 	if l.has("each release wakes a waiter") && i < 0 {
@@ -193,6 +204,7 @@ func (l *toy) leave(key string, c *caller) {
 	if i < 0 || len(queue) == 0 {
 		return
 	}
+
 	queue = slices.Delete(queue, i, i+1)
 	if last := len(queue) - 1; i == 0 && last >= 0 {
 		if l.has("the newest waiter is served first") {
@@ -209,6 +221,7 @@ func (l *toy) fail(key string, c *caller, err error) {
 		l.leave(key, c)
 		return
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, w := range l.queues[key] {
@@ -233,6 +246,7 @@ func (l *toy) contend(ctx context.Context, key string, s *toyLease, deadline tim
 			l.fail(key, s.caller, err)
 			return err
 		}
+
 		if cancelled {
 			l.leave(key, s.caller)
 			return context.Cause(ctx)
@@ -249,6 +263,7 @@ func (l *toy) Interrupt(_ context.Context, key string) (bool, error) {
 	if key == "" {
 		return false, errors.New("toy: the key is empty")
 	}
+
 	switch l.fault {
 	case "an interrupt never arrives":
 		return true, nil
@@ -267,6 +282,7 @@ func (l *toy) Interrupt(_ context.Context, key string) (bool, error) {
 		l.queues[key] = l.queues[key][:1]
 		l.mu.Unlock()
 	}
+
 	held, err := l.backend.interrupt(key)
 	return held || err == nil && l.has("an interrupt of a free key returns true"), err
 }
@@ -308,6 +324,7 @@ func (s *toyLease) start(ctx context.Context) lock.Lease {
 	}
 	inner, cancel := context.WithCancelCause(ctx)
 	s.ctx, s.cancel = lock.NewContext(inner, s), cancel
+
 	switch {
 	case s.toy.has("the lease is not in its context"):
 		s.ctx = inner
@@ -320,6 +337,7 @@ func (s *toyLease) start(ctx context.Context) lock.Lease {
 	case s.toy.has("cancelling the parent releases the key"):
 		context.AfterFunc(ctx, func() { _ = s.toy.backend.release(s.key, s); s.toy.leave(s.key, s.caller) })
 	}
+
 	go s.renew()
 	return s
 }
@@ -329,17 +347,20 @@ func (s *toyLease) renew() {
 	ticker := time.NewTicker(s.ttl / 3)
 	defer ticker.Stop()
 	valid := time.Now().Add(s.ttl)
+
 	for {
 		select {
 		case <-s.stop:
 			return
 		case <-ticker.C:
 		}
+
 		sent := time.Now()
 		interrupted, err := s.toy.backend.extend(s.key, s)
 		if interrupted {
 			s.cancel(lock.ErrInterrupted)
 		}
+
 		switch {
 		case s.toy.has("renewal is not stopped"):
 		case err == nil:
@@ -369,12 +390,14 @@ func (s *toyLease) Release(ctx context.Context) error {
 	if s.toy.has("each release wakes a waiter") {
 		s.toy.leave(s.key, s.caller)
 	}
+
 	again := s.releasing.Swap(true)
 	if !again {
 		s.release()
 		close(s.done)
 	}
 	<-s.done
+
 	if again && s.toy.has("a second release frees the next holder's key") {
 		s.toy.backend.lose(s.key)
 		s.toy.leave(s.key, s.toy.first(s.key))
@@ -389,9 +412,11 @@ func (s *toyLease) release() {
 		s.toy.leave(s.key, s.caller)
 		return
 	}
+
 	close(s.stop)
 	<-s.stopped
 	s.cancel(lock.ErrReleased)
+
 	if s.released = s.lost; s.lost == nil {
 		s.released = s.toy.backend.release(s.key, s)
 	}
@@ -402,6 +427,7 @@ func (s *toyLease) release() {
 			}
 		}()
 	}
+
 	switch {
 	case s.toy.has("release of a lost lease returns nil"):
 		s.released = nil

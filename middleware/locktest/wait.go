@@ -33,6 +33,7 @@ func tries(t *testing.T, lockers ...lock.Locker) {
 		for i := range 50 {
 			results = append(results, acquireAsync(t.Context(), lockers[i%len(lockers)], "key", lock.Options{TTL: longTTL}))
 		}
+
 		var leases []lock.Lease
 		for _, c := range results {
 			if res := await(t, c, margin, "the result of a call without Wait"); res.err == nil {
@@ -97,12 +98,14 @@ func boundedWait(t *testing.T, f Fixture, holder lock.Locker, ttl, wait time.Dur
 	for range 200 {
 		waiters = append(waiters, acquireAsync(t.Context(), f.Locker, "key", lock.Options{TTL: ttl, Wait: wait, MaxQueue: 200}))
 	}
+
 	for _, w := range waiters {
 		res := await(t, w, eventTimeout, "the end of the wait")
 		requireDenied(t, res.lease, res.err, lock.ErrBusy)
 		require.GreaterOrEqual(t, res.took, wait*9/10, "the wait ended too early")
 		require.LessOrEqual(t, res.took, wait+margin, "the wait ended too late")
 	}
+
 	requireAlive(t, lease, 0)
 	release(t, lease)
 	requireSoonFree(t, f)
@@ -111,6 +114,7 @@ func boundedWait(t *testing.T, f Fixture, holder lock.Locker, ttl, wait time.Dur
 func orderOfArrival(t *testing.T, f Fixture) {
 	const n = 50
 	lease := hold(t, f.Locker, "key", longTTL)
+
 	served := make(chan int, n)
 	for i := range n {
 		go func() {
@@ -124,6 +128,7 @@ func orderOfArrival(t *testing.T, f Fixture) {
 		}()
 		awaitQueued(t, f.Locker, "key", i+1)
 	}
+
 	release(t, lease)
 	for want := range n {
 		require.Equal(t, want, await(t, served, eventTimeout, "a waiter's lease"), "a waiter got the key out of order")
@@ -133,6 +138,7 @@ func orderOfArrival(t *testing.T, f Fixture) {
 
 func queueFull(t *testing.T, f Fixture) {
 	lease := hold(t, f.Locker, "key", longTTL)
+
 	const n = lock.DefaultMaxQueue
 	var waiters [n]<-chan result
 	for i := range waiters {
@@ -145,6 +151,7 @@ func queueFull(t *testing.T, f Fixture) {
 			requireDenied(t, res.lease, res.err, lock.ErrQueueFull)
 			requireAhead(t, res.err, i+2)
 		}
+
 		// A greater MaxQueue admits the call, and so does the default until the queue is full.
 		admitted := lock.Options{Wait: time.Millisecond, MaxQueue: i + 2}
 		if i+1 < n {
@@ -153,6 +160,7 @@ func queueFull(t *testing.T, f Fixture) {
 		got, err := f.Locker.Acquire(t.Context(), "key", admitted)
 		requireDenied(t, got, err, lock.ErrBusy)
 	}
+
 	res := await(t, acquireAsync(t.Context(), f.Locker, "key", lock.Options{Wait: eventTimeout}), margin, "ErrQueueFull with the default MaxQueue")
 	requireDenied(t, res.lease, res.err, lock.ErrQueueFull)
 

@@ -147,6 +147,7 @@ func workDiffers(t *testing.T, f Fixture) {
 	lease := holdWithWork(t, f.Locker, "key", "a")
 	b, _ := enqueueWithWork(t.Context(), t, f.Locker, "key", withWork("b"))
 	c, _ := enqueueWithWork(t.Context(), t, f.Locker, "key", withWork("c"))
+
 	for _, waiter := range []<-chan result{b, c} {
 		requireBusyNotSame(t, f.Locker, "key", lock.Options{Work: "d"})
 		requireBusyNotSame(t, f.Locker, "key", lock.Options{})
@@ -164,6 +165,7 @@ func workExceptedPeer(t *testing.T, f Fixture) { exceptedWork(t, f.Peer, f.Locke
 func exceptedWork(t *testing.T, holder, other lock.Locker) {
 	lease := holdWithWork(t, holder, "key", "work")
 	run := requireSame(t, other, "key", withWork("work"))
+
 	o := withWork("work")
 	o.Except = []string{"another"}
 	require.Equal(t, run, requireSame(t, other, "key", o))
@@ -183,6 +185,7 @@ func exceptedWork(t *testing.T, holder, other lock.Locker) {
 		require.Fail(t, "the wait ended while the key was held", "%v", res.err)
 	default:
 	}
+
 	release(t, lease)
 	res := await(t, waiter, eventTimeout, "the waiter's lease")
 	require.NoError(t, res.err)
@@ -204,9 +207,11 @@ func endedWork(t *testing.T, first, other lock.Locker) {
 		require.NoError(t, err, "the earlier call with this Work has finished")
 		release(t, lease)
 	}
+
 	lease := holdWithWork(t, other, "key", "before")
 	ctx, cancel := context.WithCancelCause(t.Context())
 	cancelled, _ := enqueueWithWork(ctx, t, first, "key", withWork("work"))
+
 	cancel(errCancelled)
 	res := await(t, cancelled, margin, "the end of a cancelled wait")
 	requireDenied(t, res.lease, res.err, errCancelled)
@@ -217,6 +222,7 @@ func endedWork(t *testing.T, first, other lock.Locker) {
 	res = await(t, acquireAsync(t.Context(), first, "key", short), short.Wait+margin, "the end of the wait")
 	requireDenied(t, res.lease, res.err, lock.ErrBusy)
 	awaitBusyNotSame(t, other, "key", lock.Options{Work: "work"})
+
 	release(t, lease)
 	requireFree(t, other, "key")
 }
@@ -234,6 +240,7 @@ func checkConcurrentEqualWork(t *testing.T, lockers ...lock.Locker) {
 		if round%2 == 1 {
 			before = holdWithWork(t, lockers[0], "key", "before")
 		}
+
 		results := make(chan result, n)
 		for i := range n {
 			go func() {
@@ -241,6 +248,7 @@ func checkConcurrentEqualWork(t *testing.T, lockers ...lock.Locker) {
 				results <- result{lease: lease, err: err}
 			}()
 		}
+
 		var lease lock.Lease
 		run, rejected := "", 0
 		for range n {
@@ -253,6 +261,7 @@ func checkConcurrentEqualWork(t *testing.T, lockers ...lock.Locker) {
 				lease = res.lease
 				continue
 			}
+
 			got := sameRun(t, res)
 			rejected++
 			if rejected == 1 {
@@ -260,6 +269,7 @@ func checkConcurrentEqualWork(t *testing.T, lockers ...lock.Locker) {
 			}
 			require.Equal(t, run, got, "SameError.Run must not change")
 		}
+
 		require.NotNil(t, lease)
 		require.Equal(t, n-1, rejected)
 		release(t, lease)

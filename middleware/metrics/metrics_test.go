@@ -67,6 +67,7 @@ func scrape(t *testing.T, m *metrics.Metrics) samples {
 	require.NoError(t, registry.Register(m))
 	promhttp.HandlerFor(registry, promhttp.HandlerOpts{}).ServeHTTP(w, httptest.NewRequest("GET", "/", nil))
 	require.Equal(t, http.StatusOK, w.Code, w.Body.String())
+
 	all := samples{}
 	for line := range strings.Lines(w.Body.String()) {
 		if fields := strings.Fields(line); fields[0] != "#" {
@@ -111,10 +112,12 @@ func TestEachRequestHasOneOutcome(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				m := metrics.New()
 				h := guarded(m, memlock.New(), slow, tt.option)
+
 				go post(t.Context(), h)
 				time.Sleep(tt.gap)
 				post(t.Context(), h)
 				time.Sleep(time.Minute)
+
 				got := scrape(t, m)
 				assert.Equal(t, tt.want, got.outcomes())
 				assert.Subset(t, got, samples{"held" + route: 0, "waiting" + route: 0, "wait_seconds_count" + route: tt.waits})
@@ -170,6 +173,7 @@ func TestAbortOfACancelledHandlerIsNotCountedAsAPanic(t *testing.T) {
 			disconnect()
 			panic(tt.value)
 		})
+
 		require.PanicsWithValue(t, tt.value, func() { post(ctx, h) })
 		assert.Equal(t, samples{tt.want: 1}, scrape(t, m).outcomes())
 	}
@@ -180,12 +184,14 @@ func TestEveryDegradedRequestIsCountedAndOneIsLogged(t *testing.T) {
 	m := metrics.New()
 	observe := m.Observer(lock.LogTo(slog.New(slog.NewTextHandler(&logged, nil))))
 	guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithJoin(join.New(nil)), middleware.WithObserver(observe))
+
 	for range 3 {
 		post(t.Context(), http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			_, _ = io.ReadAll(r.Body)
 			guard(http.HandlerFunc(nothing)).ServeHTTP(w, r)
 		}))
 	}
+
 	assert.Subset(t, scrape(t, m), samples{`degraded_total{cause="body_consumed",feature="guard"}`: 3})
 	assert.Equal(t, 1, strings.Count(logged.String(), "body_consumed"), logged.String())
 }
@@ -200,6 +206,7 @@ func TestCostAndDenialsByScope(t *testing.T) {
 			quota.WithPrices(func(string) (quota.Price, bool) { return quota.Price{Input: 5e11, Output: 1e12}, true }))
 		require.NoError(t, err)
 		h := guarded(m, locks, slow, middleware.WithQuota(budget))
+
 		post(t.Context(), h)
 		post(t.Context(), h)
 		byTeam := strings.TrimSuffix(route, "}") + `,scope="team"}`
@@ -219,12 +226,14 @@ func TestEstimatedShareOfTokensAndCost(t *testing.T) {
 			return c.Cost
 		}))
 	require.NoError(t, err)
+
 	post(t.Context(), guarded(m, locks, func(w http.ResponseWriter, r *http.Request) {
 		reservation, _ := quota.From(r.Context())
 		assert.NoError(t, reservation.Add("", quota.Usage{Input: 7}))
 		w.Header().Set("Content-Type", "text/event-stream")
 		_, _ = io.WriteString(w, `data: {"type":"message_start","message":{"usage":{"input_tokens":3}}}`+"\n\n")
 	}, middleware.WithQuota(budget)))
+
 	assert.Subset(t, scrape(t, m), samples{
 		"tokens_total" + route: 10, "estimated_tokens_total" + route: 3,
 		"cost_total" + route: 13, "estimated_cost_total" + route: 6,
@@ -260,6 +269,7 @@ func TestLockerEventsAreCountedAndLogged(t *testing.T) {
 	defer log.SetOutput(log.Writer())
 	log.SetOutput(&logged)
 	m := metrics.New()
+
 	for _, e := range []lock.Event{lock.Lost{}, lock.Expired{}, lock.Expired{}, lock.BackendFailed{}, lock.BackendFailed{}, lock.BackendRecovered{}} {
 		m.Observer(nil)(t.Context(), e)
 	}
@@ -309,6 +319,7 @@ func TestSlotsOfTwoGuardsCountOnce(t *testing.T) {
 		require.NoError(t, err)
 		option := middleware.WithSlots(pool, keyfuncs.Const("ann"))
 		guards := []http.Handler{guarded(m, locks, slow, option), guarded(m, locks, slow, option)}
+
 		for i, id := range []string{"a", "b", "c", "d"} {
 			go guards[i%2].ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("POST", "/orders/"+id, nil))
 		}
@@ -330,12 +341,14 @@ func BenchmarkRequest(b *testing.B) {
 			h := httplock.New(memlock.New(), keyfuncs.Path, opts...)(http.HandlerFunc(nothing))
 			w, r := httptest.NewRecorder(), httptest.NewRequest("POST", "/orders/1", nil)
 			r.Pattern = "POST /orders/{id}"
+
 			b.ReportAllocs()
 			for b.Loop() {
 				h.ServeHTTP(w, r)
 			}
 		})
 	}
+
 	run("off")
 	run("on", middleware.WithObserver(metrics.New().Observer(nil)))
 }

@@ -27,6 +27,7 @@ func BenchmarkRoundTrips(b *testing.B) {
 	runner := newRunner(b, locks)
 	guard := httplock.New(locks, keyfuncs.Header("Idempotency-Key"), middleware.WithReplay(replay.New(locks, time.Hour)))
 	handler := guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "done") }))
+
 	do := func(id string) {
 		_, _, err := once.Do(b.Context(), runner, id, returning("done"))
 		require.NoError(b, err)
@@ -37,6 +38,7 @@ func BenchmarkRoundTrips(b *testing.B) {
 		handler.ServeHTTP(w, r)
 		require.Equal(b, http.StatusOK, w.Code)
 	}
+
 	for _, c := range []struct {
 		name string
 		call func(id string)
@@ -47,6 +49,7 @@ func BenchmarkRoundTrips(b *testing.B) {
 	} {
 		b.Run(c.name, func(b *testing.B) {
 			c.call(c.id()) // loads the scripts
+
 			monitor := server.Monitor(b)
 			for b.Loop() {
 				c.call(c.id())

@@ -16,6 +16,7 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	for range 2 { // The queue delivers the message twice.
 		number, replayed, err := once.Do(context.Background(), runner, "message-42", func(context.Context) (int, error) {
 			fmt.Println("sending the invoice")

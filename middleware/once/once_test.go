@@ -39,16 +39,19 @@ func openPostgres(t testing.TB, db string) lock.Locker {
 // eachLocker runs test with the Lockers of two pods.
 func eachLocker(t *testing.T, test func(t *testing.T, a, b lock.Locker)) {
 	t.Parallel()
+
 	t.Run("memlock", func(t *testing.T) {
 		t.Parallel()
 		locks := memlock.New()
 		test(t, locks, locks)
 	})
+
 	t.Run("redislock", func(t *testing.T) {
 		t.Parallel()
 		server := redistest.Start(t)
 		test(t, sitetest.OpenLocks(t, server), sitetest.OpenLocks(t, server))
 	})
+
 	t.Run("redsynclock", func(t *testing.T) {
 		t.Parallel()
 		server := redistest.Start(t)
@@ -60,6 +63,7 @@ func eachLocker(t *testing.T, test func(t *testing.T, a, b lock.Locker)) {
 		}
 		test(t, open(), open())
 	})
+
 	t.Run("pglock", func(t *testing.T) {
 		t.Parallel()
 		db := pgtest.Database(t)
@@ -147,12 +151,14 @@ func TestErrorAllowsAnotherRunWithTheSameOperationID(t *testing.T) {
 			})
 			require.Equal(t, failure, err)
 		}
+
 		requireResult(t, newRunner(t, b), "id", "new")
 	})
 }
 
 func TestUnknownOutcomeRunsAgainOnlyIfRepeatable(t *testing.T) {
 	t.Parallel()
+
 	locks := memlock.New()
 	ends := map[string]func(r *once.Runner, id string, next func()){
 		"crash": func(r *once.Runner, id string, next func()) { afterCrash(t, r, id, next) },
@@ -187,6 +193,7 @@ func TestUnknownOutcomeRunsAgainOnlyIfRepeatable(t *testing.T) {
 			next()
 		},
 	}
+
 	strict, repeatable := newRunner(t, locks), newRunner(t, locks, once.WithRepeatable())
 	for name, end := range ends {
 		end(strict, name, func() {
@@ -202,6 +209,7 @@ func TestUnknownOutcomeRunsAgainOnlyIfRepeatable(t *testing.T) {
 
 func TestUnusableResultNeverCausesAnotherRun(t *testing.T) {
 	t.Parallel()
+
 	r := newRunner(t, memlock.New(), once.WithRepeatable())
 	_, _, err := once.Do(t.Context(), r, "number", returning(1))
 	require.NoError(t, err)
@@ -209,6 +217,7 @@ func TestUnusableResultNeverCausesAnotherRun(t *testing.T) {
 	require.ErrorContains(t, err, "has succeeded")
 	_, _, err = once.Do(t.Context(), r, "large", returning(strings.Repeat("x", 1<<20)))
 	require.ErrorContains(t, err, "has succeeded")
+
 	for id, want := range map[string]string{"number": "decode the result", "channel": "unsupported type", "large": "the limit is", "": "ID is empty"} {
 		_, err := do(t, r, id)
 		require.ErrorContains(t, err, want)
@@ -230,11 +239,13 @@ func TestStoredFormat(t *testing.T) {
 
 func TestResultIsStoredAfterAnOutage(t *testing.T) {
 	t.Parallel()
+
 	server := redistest.Start(t)
 	setMaxMemory := func(bytes string) {
 		require.NoError(t, server.Client().ConfigSet(t.Context(), "maxmemory", bytes).Err())
 	}
 	r := newRunner(t, sitetest.OpenLocks(t, server))
+
 	v, _, err := once.Do(t.Context(), r, "id", func(context.Context) (string, error) {
 		setMaxMemory("1")
 		return "first", nil
@@ -242,6 +253,7 @@ func TestResultIsStoredAfterAnOutage(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "first", v)
 	require.Len(t, server.Keys("*:lock"), 1, "the key must stay held until the result is stored")
+
 	_, err = do(t, r, "other")
 	require.ErrorIs(t, err, lock.ErrUnavailable)
 
@@ -264,12 +276,14 @@ func TestRepair(t *testing.T) {
 				require.Equal(t, &records.StateError{State: want}, refused)
 			}
 		}
+
 		requireRefused("id", records.Absent)
 		_, _, err := once.Do(ctx, worker, "id", func(context.Context) (string, error) {
 			requireRefused("id", records.Running)
 			return "first", nil
 		})
 		require.NoError(t, err)
+
 		requireRefused("id", records.Complete)
 		requireResult(t, worker, "id", "first")
 
@@ -282,6 +296,7 @@ func TestRepair(t *testing.T) {
 				require.NoError(t, repair(id))
 				requireResult(t, worker, id, want)
 			}
+
 			panicIn(t, worker, "panic "+want)
 			check("panic " + want)
 			afterCrash(t, worker, "crash "+want, func() { check("crash " + want) })
@@ -306,15 +321,18 @@ func TestLoggedKeyIdentifiesALongID(t *testing.T) {
 
 func TestNewReportsAllProblemsAtOnce(t *testing.T) {
 	t.Parallel()
+
 	_, err := once.New(memlock.New(), "a:b", 60, nil, once.WithTransactions(), once.WithWait(-1), once.WithTTL(1), once.WithObserver(nil), once.WithStore(nil))
 	for _, part := range []string{`name "a:b"`, "keep of 60ns", "option 1 of 6", "pglock.New", "WithWait", "WithTTL", "WithObserver", "WithStore"} {
 		assert.ErrorContains(t, err, part)
 	}
+
 	wrapped := struct{ lock.Locker }{memlock.New()}
 	for want, l := range map[string]lock.Locker{"is nil": (*memlock.Locker)(nil), "lock.Open": lock.Open, "in WithStore": wrapped} {
 		_, err = once.New(l, "jobs", time.Hour)
 		assert.ErrorContains(t, err, want)
 	}
+
 	shared := sitetest.OpenLocks(t, redistest.Start(t))
 	_, err = once.New(shared, "jobs", time.Hour, once.WithStore(memlock.New()))
 	assert.ErrorContains(t, err, "only within one process")
@@ -323,16 +341,19 @@ func TestNewReportsAllProblemsAtOnce(t *testing.T) {
 
 func TestSave(t *testing.T) {
 	t.Parallel()
+
 	db := pgtest.Database(t)
 	var seen guardtest.Events
 	pool, r := pgtest.Pool(t, db), newRunner(t, openPostgres(t, db), once.WithTransactions(), once.WithObserver(seen.Observe))
 	errRollBack := errors.New("roll back")
+
 	// save calls Save in a transaction that commits if end is nil.
 	save := func(ctx context.Context, v any, end error) error {
 		return pgx.BeginFunc(context.WithoutCancel(ctx), pool, func(tx pgx.Tx) error {
 			return errors.Join(once.Save(context.WithoutCancel(ctx), pglock.Tx(tx), v), end)
 		})
 	}
+
 	for id, c := range map[string]struct {
 		saved, returned string
 		end, returnErr  error
@@ -354,6 +375,7 @@ func TestSave(t *testing.T) {
 		} else {
 			require.ErrorContains(t, err, c.wantErr, id)
 		}
+
 		if c.next != "new" {
 			require.Empty(t, seen.Problems(), id)
 		}
@@ -372,10 +394,12 @@ func TestSave(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, "returned", v)
 		}
+
 		requireResult(t, r, "marked commit", "saved")
 		_, err := do(t, r, "marked rollback")
 		require.ErrorIs(t, err, once.ErrOutcomeUnknown)
 	})
+
 	t.Run("fails after a takeover", func(t *testing.T) {
 		_, _, err := once.Do(t.Context(), r, "stale", func(ctx context.Context) (string, error) {
 			lease, _ := lock.From(ctx)
@@ -386,6 +410,7 @@ func TestSave(t *testing.T) {
 		require.ErrorIs(t, err, lock.ErrLost)
 		require.Equal(t, "once/not_saved", seen.Problems())
 	})
+
 	t.Run("rolls back if Do could not return the value", func(t *testing.T) {
 		_, _, err := once.Do(t.Context(), r, "type", func(ctx context.Context) (string, error) {
 			tx, err := pool.Begin(ctx)

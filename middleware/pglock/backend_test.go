@@ -33,12 +33,14 @@ func startWaiter(t *testing.T, l lock.Locker, key string) <-chan error {
 
 func TestReleaseWakesAnotherProcessAlsoAfterAReconnect(t *testing.T) {
 	t.Parallel()
+
 	pool := migrated(t, pgtest.Database(t))
 	holder, waiter := open(t, pool), open(t, pool, neverPoll)
 	for _, disconnect := range []bool{false, true, false} {
 		lease := hold(t, holder, "key")
 		result := startWaiter(t, waiter, "key")
 		awaitCount(t, pool, "reqlock_locks WHERE contended", 1)
+
 		if disconnect {
 			execSQL(t, pool, "SELECT pg_terminate_backend(pid) FROM "+sessions+" AND query LIKE 'LISTEN%'")
 		}
@@ -99,6 +101,7 @@ func TestPinnedRowBlocksOnlyTheNextHolder(t *testing.T) {
 
 func TestEachLeaseOfABatchKeepsItsOwnTTL(t *testing.T) {
 	t.Parallel()
+
 	pool := migrated(t, pgtest.Database(t))
 	execSQL(t, pool, `
 		CREATE TABLE writes (batch bigint, operation text, key text, ttl interval);
@@ -108,6 +111,7 @@ func TestEachLeaseOfABatchKeepsItsOwnTTL(t *testing.T) {
 			RETURN NULL;
 		END $$;
 		CREATE TRIGGER log_write AFTER INSERT OR UPDATE ON reqlock_locks FOR EACH ROW EXECUTE FUNCTION log_write()`)
+
 	l := open(t, pool)
 	hold(t, l, longTTL.String()) // a login on a busy machine must not use up a short TTL
 
@@ -121,6 +125,7 @@ func TestEachLeaseOfABatchKeepsItsOwnTTL(t *testing.T) {
 		})
 	}
 	require.NoError(t, acquires.Wait())
+
 	awaitCount(t, pool, "(SELECT FROM writes WHERE operation = 'UPDATE' GROUP BY batch HAVING count(*) > 1 LIMIT 1) shared", 1)
 	require.Zero(t, count(t, pool, "writes WHERE ttl <> key::interval"))
 }

@@ -38,6 +38,7 @@ func withPlainRow(b *testing.B, pool *pgxpool.Pool) acquireFunc {
 			_, err := pool.Exec(ctx, "DELETE FROM plain WHERE key = $1", key)
 			return err
 		}
+
 		for ; ; time.Sleep(10 * time.Millisecond) {
 			inserted, err := pool.Exec(ctx, "INSERT INTO plain VALUES ($1) ON CONFLICT DO NOTHING", key)
 			if err != nil || inserted.RowsAffected() == 1 {
@@ -54,11 +55,13 @@ func withAdvisoryLock(_ *testing.B, pool *pgxpool.Pool) acquireFunc {
 		if err != nil {
 			return nil, err
 		}
+
 		release := func() error {
 			defer conn.Release()
 			_, err := conn.Exec(ctx, "SELECT pg_advisory_unlock_all()")
 			return err
 		}
+
 		if _, err := conn.Exec(ctx, "SELECT pg_advisory_lock(hashtextextended($1, 0))", key); err != nil {
 			return nil, errors.Join(err, release())
 		}
@@ -112,18 +115,21 @@ func benchmarkHandoff(b *testing.B, holder, waiter acquireFunc) {
 	for b.Loop() {
 		releaseHolder, err := holder(b.Context(), "key")
 		require.NoError(b, err)
+
 		released := make(chan time.Time, 1)
 		time.AfterFunc(20*time.Millisecond+rand.N(20*time.Millisecond), func() {
 			start := time.Now()
 			assert.NoError(b, releaseHolder())
 			released <- start
 		})
+
 		releaseWaiter, err := waiter(b.Context(), "key")
 		acquired := time.Now()
 		times = append(times, acquired.Sub(<-released))
 		require.NoError(b, err)
 		require.NoError(b, releaseWaiter())
 	}
+
 	slices.Sort(times)
 	b.ReportMetric(float64(times[len(times)/2]), "ns/op")
 }

@@ -37,15 +37,18 @@ func TestInvalidArgumentsAreReportedTogether(t *testing.T) {
 
 func TestMissingTableNamesMigrate(t *testing.T) {
 	t.Parallel()
+
 	pool, connects := countingPool(t, pgtest.Database(t)+"&default_query_exec_mode=exec")
 	schema := pglock.WithSchema(`100% "odd"`)
 	l := open(t, pool, schema)
+
 	for range 20 {
 		_, err := l.Acquire(t.Context(), "key", lock.Options{})
 		require.ErrorIs(t, err, lock.ErrUnavailable)
 		require.ErrorContains(t, err, "pglock.Migrate")
 	}
 	require.LessOrEqual(t, connects.Load(), int64(4), "an error must not cost a connection")
+
 	require.NoError(t, pglock.Migrate(t.Context(), pool, schema))
 	hold(t, l, "key")
 }
@@ -64,6 +67,7 @@ func TestAllQueryModes(t *testing.T) {
 
 func TestConnectionHooksApplyButRequestHooksDoNot(t *testing.T) {
 	t.Parallel()
+
 	url := pgtest.Database(t)
 	admin := migrated(t, url, pglock.WithSchema("app"))
 	pool := pgtest.Pool(t, url+"&password=expired", func(c *pgxpool.Config) {
@@ -77,6 +81,7 @@ func TestConnectionHooksApplyButRequestHooksDoNot(t *testing.T) {
 		}
 		c.PrepareConn = func(context.Context, *pgx.Conn) (bool, error) { return true, errors.New("the context has no tenant") }
 	})
+
 	hold(t, open(t, pool), "key")
 	require.Equal(t, 1, count(t, admin, "app.reqlock_locks"))
 }
@@ -184,6 +189,7 @@ func TestLongTimeoutOutlastsAStall(t *testing.T) {
 
 func TestConnectionsFollowANewUser(t *testing.T) {
 	t.Parallel()
+
 	url := pgtest.Database(t)
 	admin := migrated(t, url, pglock.WithSchema("app"))
 	var user atomic.Value
@@ -193,12 +199,14 @@ func TestConnectionsFollowANewUser(t *testing.T) {
 		user.Store(name)
 		return name
 	}
+
 	pool := pgtest.Pool(t, url+"&search_path=app", func(c *pgxpool.Config) {
 		c.BeforeConnect = func(_ context.Context, c *pgx.ConnConfig) error {
 			c.User, c.Password = user.Load().(string), "secret"
 			return nil
 		}
 	})
+
 	for _, revoke := range []string{"REVOKE ALL ON ALL TABLES IN SCHEMA app FROM ?", "REVOKE USAGE ON SCHEMA app FROM ?", "DROP OWNED BY ?; DROP USER ?"} {
 		old := switchUser()
 		l, store := open(t, pool), openStore(t, pool)
@@ -239,6 +247,7 @@ func silenceable(t *testing.T) (pool *pgxpool.Pool, silence func()) {
 	url := pgtest.Database(t)
 	migrated(t, url)
 	_, proxy := proxied(t, url)
+
 	var silent atomic.Bool
 	pool = pgtest.Pool(t, url, func(c *pgxpool.Config) {
 		c.ConnConfig.DialFunc = func(ctx context.Context, network, _ string) (net.Conn, error) {
@@ -249,6 +258,7 @@ func silenceable(t *testing.T) (pool *pgxpool.Pool, silence func()) {
 			return new(net.Dialer).DialContext(ctx, network, addr)
 		}
 	})
+
 	return pool, func() {
 		silent.Store(true)
 		proxy.BlackHole(true)
@@ -257,8 +267,10 @@ func silenceable(t *testing.T) (pool *pgxpool.Pool, silence func()) {
 
 func TestSilentConnectionsFailOneCall(t *testing.T) {
 	t.Parallel()
+
 	pool, silence := silenceable(t)
 	store := openStore(t, pool, pglock.WithTimeout(4*time.Second))
+
 	var burst sync.WaitGroup
 	for range 1000 {
 		burst.Go(func() {
@@ -267,6 +279,7 @@ func TestSilentConnectionsFailOneCall(t *testing.T) {
 		})
 	}
 	burst.Wait()
+
 	silence()
 	_, _ = store.Get(t.Context(), testRecord)
 	_, err := store.Get(t.Context(), testRecord)

@@ -33,11 +33,13 @@ func Example() {
 	if err := pglock.Migrate(ctx, pool); err != nil {
 		log.Fatal(err)
 	}
+
 	locks, err := pglock.New(pool)
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer locks.Close()
+
 	recorder, err := replay.For(locks, 24*time.Hour, replay.WithTransactions())
 	if err != nil {
 		log.Fatal(err)
@@ -49,16 +51,19 @@ func Example() {
 			return saved, err
 		}
 		defer tx.Rollback(ctx)
+
 		var id int64
 		const insert = "INSERT INTO charges (order_id) VALUES ($1) ON CONFLICT DO NOTHING RETURNING id"
 		if err := tx.QueryRow(ctx, insert, order).Scan(&id); err != nil {
 			return saved, err
 		}
+
 		if saved, err = replay.SaveJSON(ctx, pglock.Tx(tx), http.StatusCreated, map[string]int64{"charge": id}); err != nil {
 			return saved, err
 		}
 		return saved, tx.Commit(context.WithoutCancel(ctx)) // a cancelled COMMIT does not wait for a standby
 	}
+
 	guarded := httplock.New(locks, keyfuncs.PathValue("order"), middleware.WithReplay(recorder))
 	http.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		saved, err := charge(r.Context(), r.PathValue("order"))

@@ -35,6 +35,7 @@ func benchmarkOverload(b *testing.B, roundTrip time.Duration) {
 	admin := migrated(b, url)
 	pool, proxy := proxied(b, url)
 	proxy.Delay(roundTrip / 2)
+
 	logged := pglock.WithObserver(lock.LogTo(nil)) // an outage explains a low figure
 	store := openStore(b, pool, defaultTimeout, logged)
 	guard := httplock.New(open(b, pool, defaultTimeout, logged), keyfuncs.Header("Idempotency-Key"),
@@ -51,17 +52,20 @@ func benchmarkOverload(b *testing.B, roundTrip time.Duration) {
 			completed.Add(1)
 		}
 	}
+
 	measure := func(load func(ctx context.Context, clients *sync.WaitGroup)) (perSecond float64) {
 		var clients sync.WaitGroup
 		defer clients.Wait()
 		ctx, stop := context.WithCancel(b.Context())
 		defer stop()
+
 		clients.Go(func() { load(ctx, &clients) })
 		time.Sleep(loadWarmUp)
 		before, start := completed.Load(), time.Now()
 		time.Sleep(loadWindow)
 		return float64(completed.Load()-before) / time.Since(start).Seconds()
 	}
+
 	for b.Loop() {
 		capacity := measure(func(ctx context.Context, clients *sync.WaitGroup) {
 			for range 512 {
@@ -72,6 +76,7 @@ func benchmarkOverload(b *testing.B, roundTrip time.Duration) {
 				})
 			}
 		})
+
 		overloaded := measure(func(ctx context.Context, clients *sync.WaitGroup) {
 			for sent, start := 0.0, time.Now(); ctx.Err() == nil; time.Sleep(time.Millisecond) {
 				for due := 3 * capacity * time.Since(start).Seconds(); sent < due; sent++ {
@@ -79,9 +84,11 @@ func benchmarkOverload(b *testing.B, roundTrip time.Duration) {
 				}
 			}
 		})
+
 		b.ReportMetric(capacity, "payments/s")
 		b.ReportMetric(overloaded, "overloaded-payments/s")
 	}
+
 	_ = store.Close() // waits for pending writes
 	b.ReportMetric(float64(int(completed.Load())-count(b, admin, "reqlock_records WHERE state = 'written'")), "unrecorded")
 }

@@ -21,6 +21,7 @@ import (
 
 func TestConcurrentMigrations(t *testing.T) {
 	t.Parallel()
+
 	url := pgtest.Database(t)
 	for schema, url := range map[string]string{
 		`a "quoted" Name`: url + "&default_transaction_isolation=serializable",
@@ -71,6 +72,7 @@ func TestRoleWithoutDDLRights(t *testing.T) {
 
 func TestMigrateAcceptsTablesThatAnotherRoleCreatedByHand(t *testing.T) {
 	t.Parallel()
+
 	url, role := pgtest.Database(t), rand.Text()
 	pgtest.Exec(t, url, fmt.Sprintf(`
 		CREATE ROLE %[1]q LOGIN PASSWORD '%[1]s';
@@ -78,6 +80,7 @@ func TestMigrateAcceptsTablesThatAnotherRoleCreatedByHand(t *testing.T) {
 		GRANT USAGE ON SCHEMA reqlock TO %[1]q;
 		ALTER DEFAULT PRIVILEGES GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO %[1]q`, role))
 	app, schema := pgtest.Pool(t, url+"&user="+role+"&password="+role), pglock.WithSchema("reqlock")
+
 	names, err := fs.Glob(pglock.Migrations(), "*")
 	require.NoError(t, err)
 	for _, name := range names {
@@ -86,11 +89,13 @@ func TestMigrateAcceptsTablesThatAnotherRoleCreatedByHand(t *testing.T) {
 		require.NoError(t, err)
 		pgtest.Exec(t, url+"&search_path=reqlock", string(sql))
 	}
+
 	require.NoError(t, pglock.Migrate(t.Context(), app, schema))
 }
 
 func TestUpMigrationsContainEveryMigration(t *testing.T) {
 	t.Parallel()
+
 	names, err := fs.Glob(pglock.Migrations(), "*")
 	require.NoError(t, err)
 	for _, name := range names {
@@ -98,6 +103,7 @@ func TestUpMigrationsContainEveryMigration(t *testing.T) {
 		require.NoError(t, err)
 		up, err := fs.ReadFile(pglock.UpMigrations(), strings.TrimSuffix(name, ".sql")+".up.sql")
 		require.NoError(t, err)
+
 		comments := regexp.MustCompile(`--.*`)
 		require.Equal(t, comments.ReplaceAllString("\n"+string(plain), ""), comments.ReplaceAllString(string(up), ""))
 		require.True(t, strings.HasPrefix(string(up), "-- +goose Up\n"))
@@ -108,6 +114,7 @@ func TestUpMigrationsContainEveryMigration(t *testing.T) {
 // The tables and rows are those of format 1. Do not change them; add a migration instead.
 func TestStoredFormat(t *testing.T) {
 	t.Parallel()
+
 	pool := pgtest.Pool(t, pgtest.Database(t))
 	for _, released := range []struct{ name, sum string }{
 		{"0001_locks.sql", "a54399205d7d7f3c54bd838556894d428d1c42e1be809b6a12c95d39ed92a34d"},
@@ -118,6 +125,7 @@ func TestStoredFormat(t *testing.T) {
 		require.Equal(t, released.sum, fmt.Sprintf("%x", sha256.Sum256(sql)), "%s has changed", released.name)
 		execSQL(t, pool, string(sql))
 	}
+
 	execSQL(t, pool, `
 		INSERT INTO reqlock_locks (id, key, token, fence, acquired_at, expires_at) VALUES
 			(sha256('held'), 'held', 'TOKEN', 1, now(), now() + interval '1 hour'),

@@ -149,14 +149,17 @@ func onDatabase(url string) func(*testing.T) locktest.Fixture {
 		schema := pglock.WithSchema(name)
 		direct := migrated(t, url, schema)
 		pool, proxy := proxied(t, url)
+
 		timeout := longTimeout
 		if guardtest.BreaksBackend(t) {
 			timeout = defaultTimeout // these cases expect an error within a second
 		}
 		l, peer := open(t, pool, schema, timeout), open(t, direct, schema)
+
 		// On a busy machine, a login can take longer than the short TTLs of the cases.
 		awaitAvailable(t, l)
 		awaitAvailable(t, peer)
+
 		return locktest.Fixture{
 			Locker:    l,
 			Peer:      peer,

@@ -102,10 +102,12 @@ func TestManyLeasesOnFourConnections(t *testing.T) {
 // Each login leaves too little of the timeout for the first statement.
 func TestSlowLoginFinishes(t *testing.T) {
 	t.Parallel()
+
 	url := pgtest.Database(t)
 	migrated(t, url)
 	slow, proxy := proxied(t, url)
 	proxy.Delay(50 * time.Millisecond)
+
 	pool := pgtest.Pool(t, slow.Config().ConnString(), func(c *pgxpool.Config) {
 		var started sync.Map // by the context of the attempt
 		c.BeforeConnect = func(ctx context.Context, _ *pgx.ConnConfig) error {
@@ -118,5 +120,6 @@ func TestSlowLoginFinishes(t *testing.T) {
 			return ctx.Err()
 		}
 	})
+
 	awaitAvailable(t, open(t, pool, defaultTimeout))
 }

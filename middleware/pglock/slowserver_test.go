@@ -19,9 +19,11 @@ import (
 
 func TestTimeoutOfANewCallKeepsTheConnectionOfRenewals(t *testing.T) {
 	t.Parallel()
+
 	url := pgtest.Database(t)
 	admin := migrated(t, url)
 	template, proxy := proxied(t, url)
+
 	var slow atomic.Bool
 	l := open(t, pgtest.Pool(t, template.Config().ConnString(), func(c *pgxpool.Config) {
 		c.BeforeConnect = func(context.Context, *pgx.ConnConfig) error {
@@ -31,6 +33,7 @@ func TestTimeoutOfANewCallKeepsTheConnectionOfRenewals(t *testing.T) {
 			return nil
 		}
 	}), defaultTimeout)
+
 	awaitAvailable(t, l)
 	lease, err := l.Acquire(t.Context(), "held", lock.Options{})
 	require.NoError(t, err)

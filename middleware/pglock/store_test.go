@@ -32,6 +32,7 @@ func openStore(t testing.TB, pool *pgxpool.Pool, opts ...pglock.Option) *pglock.
 
 func TestStoreConformance(t *testing.T) {
 	t.Parallel()
+
 	db := pgtest.Database(t)
 	schema := pglock.WithSchema(`My "100%" schema`)
 	migrated(t, db, schema)
@@ -40,6 +41,7 @@ func TestStoreConformance(t *testing.T) {
 		store := openStore(t, pgtest.Pool(t, url), schema)
 		recordstest.Run(t, func(*testing.T) records.Store { return store })
 	}
+
 	t.Run("direct", func(t *testing.T) { run(t, db+"&default_transaction_isolation=serializable") })
 	t.Run("simple protocol", func(t *testing.T) { run(t, db+"&default_query_exec_mode=simple_protocol") })
 	t.Run("pgbouncer", func(t *testing.T) { run(t, pgtest.Bouncer(t, db)) })
@@ -77,10 +79,12 @@ func TestStoreDropsClaimAfterOutage(t *testing.T) {
 // Most of the calls never get a connection. They must still report the outage.
 func TestStoreOutageIsNotContention(t *testing.T) {
 	t.Parallel()
+
 	pool, proxy := proxied(t, pgtest.Database(t))
 	proxy.BlackHole(true)
 	defer proxy.BlackHole(false)
 	store := openStore(t, pool, defaultTimeout)
+
 	errs := make(chan error, 2000)
 	for range cap(errs) {
 		go func() {
@@ -95,6 +99,7 @@ func TestStoreOutageIsNotContention(t *testing.T) {
 
 func TestStoreDeletesExpiredRecordsInBatches(t *testing.T) {
 	t.Parallel()
+
 	pool := migrated(t, pgtest.Database(t))
 	execSQL(t, pool, `
 		INSERT INTO reqlock_records SELECT int4send(i), 'written', 1, '', now() FROM generate_series(1, 2500) i;
@@ -104,6 +109,7 @@ func TestStoreDeletesExpiredRecordsInBatches(t *testing.T) {
 			AS 'BEGIN INSERT INTO batches SELECT count(*) FROM deleted; RETURN NULL; END';
 		CREATE TRIGGER log_batch AFTER DELETE ON reqlock_records REFERENCING OLD TABLE AS deleted
 			EXECUTE FUNCTION log_batch()`)
+
 	openStore(t, pool)
 	awaitCount(t, pool, "reqlock_records", 1)
 	require.Equal(t, 1, count(t, pool, "reqlock_records WHERE id = 'live'"))
@@ -152,12 +158,14 @@ func TestLargeRecordsAreSplitAcrossBatches(t *testing.T) {
 
 func TestLockedRecordsDoNotFailTheirBatch(t *testing.T) {
 	t.Parallel()
+
 	pool := migrated(t, pgtest.Database(t))
 	store := openStore(t, pool)
 	_, err := store.Claim(t.Context(), records.ID{Key: "20", Name: "name"}, testClaim)
 	require.NoError(t, err)
 	beginWith(t, pool, fmt.Sprintf(`UPDATE reqlock_records SET state = 'written';
 		INSERT INTO reqlock_records VALUES ('\x%x', 'dropped', 1, '', now())`, sha256.Sum256([]byte("name:30"))))
+
 	forRecords(50, func(id records.ID) {
 		written, err := store.Write(t.Context(), id, 7, "result", time.Hour)
 		if id.Key == "20" || id.Key == "30" {
@@ -175,10 +183,12 @@ CREATE TRIGGER on_claim BEFORE INSERT ON reqlock_records FOR EACH ROW WHEN (NEW.
 
 func TestResultsOvertakeWaitingClaims(t *testing.T) {
 	t.Parallel()
+
 	pool := migrated(t, pgtest.Database(t))
 	execSQL(t, pool, gateClaims)
 	gate := beginWith(t, pool, "SELECT pg_advisory_xact_lock(1)")
 	store := openStore(t, pool)
+
 	var crowd sync.WaitGroup
 	defer crowd.Wait()
 	crowd.Go(func() {
@@ -188,6 +198,7 @@ func TestResultsOvertakeWaitingClaims(t *testing.T) {
 		})
 	})
 	awaitCount(t, pool, "(SELECT FROM "+sessions+" AND wait_event = 'advisory' LIMIT 3) blocked", 3)
+
 	written, err := store.Write(t.Context(), testRecord, 7, "result", time.Hour)
 	require.True(t, written, err)
 	require.NoError(t, gate.Rollback(t.Context()))

@@ -99,10 +99,12 @@ func requireReplay(t *testing.T, w *httptest.ResponseRecorder) {
 
 func TestSavedResponseEqualsItsReplay(t *testing.T) {
 	t.Parallel()
+
 	pod := newTxPod(t, pgtest.Bouncer(t, pgtest.Database(t)))
 	requireEqualReplay := func(t *testing.T, status int, handler http.HandlerFunc, opts ...middleware.Option) {
 		first, second := pod.serve(t, "a", handler, opts...), pod.serve(t, "a", handler, opts...)
 		requireReplay(t, second)
+
 		first.Header().Del("Set-Cookie")
 		first.Header().Del(middleware.RoleHeader)
 		second.Header().Del(replay.ReplayedHeader)
@@ -110,6 +112,7 @@ func TestSavedResponseEqualsItsReplay(t *testing.T) {
 		require.Equal(t, first.Header(), second.Header())
 		require.Equal(t, first.Body.String(), second.Body.String())
 	}
+
 	sending := func(t *testing.T, response replay.Response) http.HandlerFunc {
 		return func(w http.ResponseWriter, r *http.Request) {
 			w.Header().Set("Location", "/charges/1")
@@ -120,6 +123,7 @@ func TestSavedResponseEqualsItsReplay(t *testing.T) {
 			response.Send(w)
 		}
 	}
+
 	for name, response := range map[string]replay.Response{
 		"headers":    {Status: 201, Header: http.Header{"x-a": {"1", "2"}, "Content-Length": {"99"}}, Body: []byte("\x00\xff")},
 		"no content": {Status: 204},
@@ -127,9 +131,11 @@ func TestSavedResponseEqualsItsReplay(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) { requireEqualReplay(t, response.Status, sending(t, response)) })
 	}
+
 	t.Run("join", func(t *testing.T) {
 		requireEqualReplay(t, 201, sending(t, receipt), middleware.WithJoin(join.New(nil)))
 	})
+
 	t.Run("database/sql", func(t *testing.T) {
 		db := stdlib.OpenDBFromPool(pod.pool)
 		defer db.Close()
@@ -142,6 +148,7 @@ func TestSavedResponseEqualsItsReplay(t *testing.T) {
 			saved.Send(w)
 		})
 	})
+
 	t.Run("inner compression is not recorded", func(t *testing.T) {
 		pod.serve(t, "a", func(w http.ResponseWriter, r *http.Request) {
 			w.Header().Set("Content-Encoding", "gzip")
@@ -149,6 +156,7 @@ func TestSavedResponseEqualsItsReplay(t *testing.T) {
 			require.NoError(t, saveReceipt(r, tx))
 			require.NoError(t, tx.Commit(t.Context()))
 		})
+
 		retry := pod.pay(t, "a")
 		requireReplay(t, retry)
 		require.Empty(t, retry.Header().Get("Content-Encoding"))
@@ -157,6 +165,7 @@ func TestSavedResponseEqualsItsReplay(t *testing.T) {
 
 func TestOnlyTheCommitDecidesWhetherARetryRuns(t *testing.T) {
 	t.Parallel()
+
 	pod := newTxPod(t, pgtest.Database(t))
 	ends := map[string]func(*testing.T, pgx.Tx){
 		"commit":   func(t *testing.T, tx pgx.Tx) { require.NoError(t, tx.Commit(t.Context())) },
@@ -171,6 +180,7 @@ func TestOnlyTheCommitDecidesWhetherARetryRuns(t *testing.T) {
 		"500":     func(w http.ResponseWriter) { w.WriteHeader(500) },
 		"panic":   func(http.ResponseWriter) { panic(http.ErrAbortHandler) },
 	}
+
 	for endName, end := range ends {
 		for answerName, answer := range answers {
 			t.Run(endName+" and "+answerName, func(t *testing.T) {
@@ -182,6 +192,7 @@ func TestOnlyTheCommitDecidesWhetherARetryRuns(t *testing.T) {
 						answer(w)
 					})
 				}
+
 				if answerName == "panic" {
 					require.PanicsWithValue(t, http.ErrAbortHandler, first)
 				} else {
@@ -192,6 +203,7 @@ func TestOnlyTheCommitDecidesWhetherARetryRuns(t *testing.T) {
 			})
 		}
 	}
+
 	t.Run("Save in a second transaction", func(t *testing.T) {
 		pod.serve(t, "a", func(w http.ResponseWriter, r *http.Request) {
 			for _, end := range []string{"failed commit", "commit"} {
@@ -203,6 +215,7 @@ func TestOnlyTheCommitDecidesWhetherARetryRuns(t *testing.T) {
 		})
 		pod.requireCharges(t, 1)
 	})
+
 	t.Run("without WithTransactions", func(t *testing.T) {
 		pod := pod
 		pod.recorder = replay.NewWithStore(pod.store, time.Hour)
@@ -219,6 +232,7 @@ func TestOnlyTheCommitDecidesWhetherARetryRuns(t *testing.T) {
 		}
 		pod.requireCharges(t, 1)
 	})
+
 	t.Run("after MarkUnknown", func(t *testing.T) {
 		pod := pod
 		pod.recorder = replay.NewWithStore(pod.store, time.Hour)
@@ -237,17 +251,20 @@ func TestOnlyTheCommitDecidesWhetherARetryRuns(t *testing.T) {
 
 func TestTransactionalRoute(t *testing.T) {
 	t.Parallel()
+
 	pod := newTxPod(t, pgtest.Database(t)+"&pool_max_conns=1")
 	t.Run("runs every request without an Idempotency-Key", func(t *testing.T) {
 		pod.pay(t, "")
 		pod.pay(t, "")
 		pod.requireCharges(t, 2)
 	})
+
 	t.Run("records a rejection while the pool is exhausted", func(t *testing.T) {
 		pod.charge(t, pgx.ReadCommitted)
 		pod.serve(t, "a", http.NotFound)
 		requireReplay(t, pod.serve(t, "a", http.NotFound))
 	})
+
 	t.Run("records no late success without Save", func(t *testing.T) {
 		pod.serve(t, "a", func(w http.ResponseWriter, r *http.Request) {
 			lease, _ := lock.From(r.Context())
@@ -256,6 +273,7 @@ func TestTransactionalRoute(t *testing.T) {
 		})
 		require.Equal(t, "paid", pod.pay(t, "a").Body.String())
 	})
+
 	t.Run("accepts a gin.Context only with ContextWithFallback", func(t *testing.T) {
 		gin.SetMode(gin.TestMode)
 		router := gin.New()
@@ -269,6 +287,7 @@ func TestTransactionalRoute(t *testing.T) {
 			require.NoError(t, tx.Commit(t.Context()))
 			c.JSON(201, gin.H{"a": "<"})
 		})
+
 		require.Equal(t, postTo(router, "a").Body.String(), postTo(router, "a").Body.String())
 		pod.requireCharges(t, 1)
 	})
@@ -276,10 +295,12 @@ func TestTransactionalRoute(t *testing.T) {
 
 func TestFailedSaveRollsBack(t *testing.T) {
 	t.Parallel()
+
 	pod := newTxPod(t, pgtest.Database(t))
 	unclaimed, otherStore := pod, pod
 	unclaimed.locks = lock.Open
 	otherStore.recorder = replay.NewWithStore(struct{ *pglock.Store }{pod.store}, time.Hour)
+
 	for want, c := range map[string]struct {
 		pod    txPod
 		status int
@@ -322,6 +343,7 @@ func BenchmarkPayment(b *testing.B) {
 
 func TestRejectionAfterARolledBackSaveIsRecorded(t *testing.T) {
 	t.Parallel()
+
 	pod := newTxPod(t, pgtest.Database(t))
 	rounds := map[string]func(*testing.T, *http.Request, pgx.Tx){
 		"Save fails": func(t *testing.T, r *http.Request, tx pgx.Tx) {
@@ -334,6 +356,7 @@ func TestRejectionAfterARolledBackSaveIsRecorded(t *testing.T) {
 			require.NoError(t, tx.Rollback(t.Context()))
 		},
 	}
+
 	for name, firstRound := range rounds {
 		t.Run(name, func(t *testing.T) {
 			pod.serve(t, "a", func(w http.ResponseWriter, r *http.Request) {

@@ -20,8 +20,10 @@ import (
 
 func TestStaleHolderCannotCommit(t *testing.T) {
 	t.Parallel()
+
 	db := pgtest.Database(t)
 	stale, other := newTxPod(t, db), newTxPod(t, db)
+
 	// Two memlocks act like an external Locker that has granted the key twice.
 	staleExternal, otherExternal := stale, other
 	staleExternal.locks, otherExternal.locks = memlock.New(), memlock.New()
@@ -50,6 +52,7 @@ func TestStaleHolderCannotCommit(t *testing.T) {
 					err = saveReceipt(r, tx)
 					require.Error(t, tx.Commit(t.Context()))
 				})
+
 				if level == pgx.ReadCommitted {
 					require.ErrorIs(t, err, lock.ErrLost)
 				} else {
@@ -59,6 +62,7 @@ func TestStaleHolderCannotCommit(t *testing.T) {
 			})
 		}
 	}
+
 	t.Run("external Locker reports the loss", func(t *testing.T) {
 		staleExternal.locks = guardtest.NewLosable()
 		var err error
@@ -72,10 +76,12 @@ func TestStaleHolderCannotCommit(t *testing.T) {
 
 func TestNoTakeoverBetweenSaveAndCommit(t *testing.T) {
 	t.Parallel()
+
 	db := pgtest.Database(t)
 	paused, other := newTxPod(t, db), newTxPod(t, db)
 	external := other
 	external.locks = memlock.New()
+
 	paused.serve(t, "a", func(_ http.ResponseWriter, r *http.Request) {
 		tx := paused.charge(t, pgx.ReadCommitted)
 		require.NoError(t, saveReceipt(r, tx))
@@ -89,19 +95,23 @@ func TestNoTakeoverBetweenSaveAndCommit(t *testing.T) {
 		require.Equal(t, "10s", limit)
 		require.NoError(t, tx.Commit(t.Context()))
 	})
+
 	requireReplay(t, other.pay(t, "a"))
 	other.requireCharges(t, 1)
 }
 
 func TestRetryRunsAfterPausedTransactionTimesOut(t *testing.T) {
 	t.Parallel()
+
 	db := pgtest.Database(t)
 	paused, other := newTxPod(t, db), newTxPod(t, db)
+
 	paused.serve(t, "a", func(_ http.ResponseWriter, r *http.Request) {
 		tx := paused.charge(t, pgx.ReadCommitted)
 		require.NoError(t, saveReceipt(r, tx))
 		_, _ = tx.Exec(t.Context(), "SET LOCAL idle_in_transaction_session_timeout = 50")
 		paused.expireLease(t)
+
 		require.NoError(t, hold(t, other.locks, t.Name()).Release(t.Context()))
 		require.Equal(t, http.StatusCreated, other.pay(t, "a").Code)
 		require.Error(t, tx.Commit(t.Context()))
@@ -111,14 +121,17 @@ func TestRetryRunsAfterPausedTransactionTimesOut(t *testing.T) {
 
 func TestSaveCausesNoFalseConflicts(t *testing.T) {
 	t.Parallel()
+
 	db := pgtest.Database(t)
 	pod, other := newTxPod(t, db), newTxPod(t, db)
+
 	t.Run("renewals and waiters", func(t *testing.T) {
 		disturb := func() {
 			_, err := other.locks.Acquire(t.Context(), t.Name(), lock.Options{Wait: 50 * time.Millisecond})
 			require.ErrorIs(t, err, lock.ErrBusy)
 			awaitRenewal(t, pod.pool)
 		}
+
 		pod.serve(t, "a", func(_ http.ResponseWriter, r *http.Request) {
 			tx := pod.charge(t, pgx.Serializable)
 			disturb()
@@ -128,6 +141,7 @@ func TestSaveCausesNoFalseConflicts(t *testing.T) {
 		}, middleware.WithTTL(3*time.Second))
 		pod.requireCharges(t, 1)
 	})
+
 	t.Run("overlapping payments", func(t *testing.T) {
 		pod.serve(t, "a", func(_ http.ResponseWriter, r *http.Request) {
 			first := pod.charge(t, pgx.Serializable)
@@ -148,9 +162,11 @@ func TestSaveCausesNoFalseConflicts(t *testing.T) {
 
 func TestSaveFailsAfterTheLockRowIsDeleted(t *testing.T) {
 	t.Parallel()
+
 	pod := newTxPod(t, pgtest.Database(t))
 	wrapped := pod
 	wrapped.locks = struct{ lock.Locker }{pod.locks}
+
 	for name, c := range map[string]struct {
 		pod            txPod
 		idempotencyKey string
@@ -180,6 +196,7 @@ func TestSaveFailsAfterTheLockRowIsDeleted(t *testing.T) {
 
 func TestSaveNeedsNoLockRowIfTheLockIsElsewhere(t *testing.T) {
 	t.Parallel()
+
 	pod := newTxPod(t, pgtest.Database(t))
 	schema := pglock.WithSchema("other")
 	for name, locks := range map[string]lock.Locker{
@@ -197,6 +214,7 @@ func TestSaveNeedsNoLockRowIfTheLockIsElsewhere(t *testing.T) {
 
 func TestFailedSaveInASavepointFailsTheCommit(t *testing.T) {
 	t.Parallel()
+
 	db := pgtest.Database(t)
 	for name, url := range map[string]string{"direct": db, "PgBouncer": pgtest.Bouncer(t, db)} {
 		pod := newTxPod(t, url)
@@ -231,10 +249,12 @@ func TestFailedSaveInASavepointFailsTheCommit(t *testing.T) {
 
 func TestSaveIgnoresTheSearchPathOfTheTransaction(t *testing.T) {
 	t.Parallel()
+
 	db := pgtest.Database(t)
 	migrated(t, db, pglock.WithSchema("tenant_with_tables"))
 	pgtest.Exec(t, db, `CREATE SCHEMA "Main Schema"`)
 	pod := newTxPod(t, db+"&search_path=%22Main%20Schema%22")
+
 	for _, tenant := range []string{"tenant", "tenant_with_tables"} {
 		t.Run(tenant, func(t *testing.T) {
 			pod.serve(t, "a", func(_ http.ResponseWriter, r *http.Request) {
@@ -252,6 +272,7 @@ func TestSaveIgnoresTheSearchPathOfTheTransaction(t *testing.T) {
 // The handler's transaction holds the only connection to the server.
 func TestSaveOnAFreshPodNeedsNoSecondConnection(t *testing.T) {
 	t.Parallel()
+
 	for name, c := range map[string]struct{ idempotencyKey, otherSchema string }{
 		"Idempotency-Key":       {"a", ""},
 		"no Idempotency-Key":    {"", ""},
@@ -263,6 +284,7 @@ func TestSaveOnAFreshPodNeedsNoSecondConnection(t *testing.T) {
 			if c.otherSchema != "" {
 				migrated(t, db, pglock.WithSchema(c.otherSchema))
 			}
+
 			require.Equal(t, http.StatusCreated, pod.pay(t, c.idempotencyKey).Code)
 			pod.requireCharges(t, 1)
 		})

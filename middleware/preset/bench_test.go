@@ -27,6 +27,7 @@ func BenchmarkRoundTrips(b *testing.B) {
 		lock.Locker
 		Close() error
 	}
+
 	for locker, open := range map[string]func(*redis.Client) (closer, error){
 		"redislock":   func(c *redis.Client) (closer, error) { return redislock.New(c) },
 		"redsynclock": func(c *redis.Client) (closer, error) { return redsynclock.New(c) },
@@ -40,12 +41,14 @@ func BenchmarkRoundTrips(b *testing.B) {
 				locks, err := open(client)
 				require.NoError(b, err)
 				defer locks.Close()
+
 				var entered time.Time
 				h := httplock.Wrap(presetNamed(b, name, locks))(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 					entered = time.Now()
 					writeWord(w, "hello")
 					writeDone(w)
 				}))
+
 				var before, total, ping time.Duration
 				for i := range 5 + b.N {
 					if i == 5 { // All connections are open.
@@ -57,6 +60,7 @@ func BenchmarkRoundTrips(b *testing.B) {
 					require.NoError(b, client.Ping(b.Context()).Err())
 					before, total, ping = before+entered.Sub(start), total+served.Sub(start), ping+time.Since(served)
 				}
+
 				b.ReportMetric(float64(before)/float64(ping), "before-handler")
 				b.ReportMetric(float64(total)/float64(ping), "round-trips/op")
 			})
@@ -72,6 +76,7 @@ func presetNamed(b *testing.B, name string, locks lock.Locker) *middleware.Guard
 		require.NoError(b, err)
 		opts = append(opts, middleware.WithQuota(budget))
 	}
+
 	g, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: keyfuncs.Path}, opts...)
 	if name == "Payments" {
 		g, err = preset.Payments(locks, payments)

@@ -29,11 +29,13 @@ func TestSameTextAfterTheFinalEventRunsAgain(t *testing.T) {
 			close(model.finish)
 			s := startChat(t, backend, model, nil)
 			require.Equal(t, "first", s.send(chatRequest{user: "ann", id: "first", text: "go on"}).wait())
+
 			second := s.send(chatRequest{pod: pod, user: "ann", id: "second", text: "go on"})
 			select { // A request that joins gets the old answer while the handler still runs.
 			case <-second.done:
 			case <-time.After(300 * time.Millisecond):
 			}
+
 			close(model.saved)
 			assert.Equal(t, "second", second.wait())
 		}
@@ -96,9 +98,11 @@ func TestReloadInTheSlotQueueGetsTheAnswer(t *testing.T) {
 			require.NoError(t, err)
 			return []middleware.Option{middleware.WithSlots(pool, user), middleware.WithResume(watchedLog{log, opened}, user)}
 		})
+
 		slot, err := pool.Acquire(t.Context(), "other")
 		require.NoError(t, err)
 		defer slot.Release()
+
 		reload := func(q chatRequest) *chatReply {
 			sent := s.send(q)
 			require.Eventually(t, func() bool { return len(opened) > 0 }, testkit.LongTimeout/2, time.Millisecond, "no log is open")
@@ -107,9 +111,11 @@ func TestReloadInTheSlotQueueGetsTheAnswer(t *testing.T) {
 			require.Eventually(t, func() bool { return !log.LastRead().IsZero() }, testkit.LongTimeout/2, time.Millisecond, "the log has no reader")
 			return reloaded
 		}
+
 		unnamed := reload(chatRequest{user: "ann", id: "a", text: "hi"})
 		named := reload(chatRequest{user: "bob", id: "b", key: "b", text: "hi"})
 		stopped := reload(chatRequest{user: "eve", id: "e", key: "e", text: "hi"})
+
 		assert.True(t, s.stop(1, "eve", "e"))
 		assert.Equal(t, "event interrupted", stopped.wait())
 
@@ -138,6 +144,7 @@ func TestNamedStopEndsOnlyItsMessage(t *testing.T) {
 				})
 			})
 		}
+
 		run("running", nil, func(t *testing.T, s *chatService, _ *scriptedModel, send func(int, string) *chatReply) {
 			for pod, key := range []string{"a", "b"} {
 				reply := send(0, key)
@@ -147,41 +154,51 @@ func TestNamedStopEndsOnlyItsMessage(t *testing.T) {
 				assert.Equal(t, key+" aborted", reply.wait())
 			}
 		})
+
 		run("late", withInterrupt, func(t *testing.T, s *chatService, model *scriptedModel, send func(int, string) *chatReply) {
 			first := send(0, "a")
 			require.True(t, first.begun())
 			second := send(0, "b")
 			require.True(t, second.begun())
+
 			assert.False(t, s.stop(0, "late", "a"))
 			model.complete()
 			assert.Equal(t, "b", second.wait())
 		})
+
 		run("early", withInterrupt, func(t *testing.T, s *chatService, model *scriptedModel, send func(int, string) *chatReply) {
 			assert.False(t, s.stop(0, "early", "b"))
+
 			first := send(0, "a")
 			require.True(t, first.begun())
 			assert.Equal(t, "409 interrupted", send(1, "b").wait())
+
 			model.complete()
 			assert.Equal(t, "a", first.wait())
 			assert.Len(t, model.runs, 1)
 		})
+
 		run("waiting", nil, func(t *testing.T, s *chatService, model *scriptedModel, send func(int, string) *chatReply) {
 			first := send(0, "a")
 			require.True(t, first.begun())
+
 			second, third := send(1, "b"), send(0, "c")
 			time.Sleep(100 * time.Millisecond) // The Stops must also work if the messages have not arrived yet.
 			s.stop(0, "waiting", "b")
 			assert.Equal(t, "409 interrupted", second.wait())
+
 			s.stop(1, "waiting", "c")
 			model.complete() // The key is free before the third message has polled.
 			assert.Equal(t, "409 interrupted", third.wait())
 			assert.Equal(t, "a", first.wait())
 			assert.Len(t, model.runs, 1)
 		})
+
 		run("ended", nil, func(t *testing.T, s *chatService, model *scriptedModel, send func(int, string) *chatReply) {
 			model.complete()
 			require.Equal(t, "a", send(0, "a").wait())
 			require.Equal(t, "b", send(0, "b").wait())
+
 			assert.False(t, s.stop(1, "ended", "a"))
 			assert.Equal(t, "a", send(1, "a").wait(), "a retry gets the record")
 			assert.Len(t, model.runs, 2)
@@ -194,11 +211,13 @@ func TestNamedStopDoesNotTouchAPaymentWithTheSameKey(t *testing.T) {
 	s := startChat(t, func() (lock.Locker, lock.Locker) { return locks, locks }, newScriptedModel(), nil)
 	g, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: keyfuncs.Join(user, keyfuncs.Const("chat"))})
 	require.NoError(t, err)
+
 	go func() {
 		<-paying
 		assert.False(t, s.stop(0, "ann", "k"))
 		close(paid)
 	}()
+
 	response := post(httplock.Wrap(g)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		close(paying)
 		<-paid

@@ -38,6 +38,7 @@ type chatBackend func() (locks, store lock.Locker)
 // eachChatBackend runs test on every Locker. Those without streams get a Redis Store.
 func eachChatBackend(t *testing.T, test func(*testing.T, chatBackend)) {
 	t.Parallel()
+
 	withRedis := func(name string, start func(*testing.T) func(*redistest.Server) lock.Locker) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -51,6 +52,7 @@ func eachChatBackend(t *testing.T, test func(*testing.T, chatBackend)) {
 			})
 		})
 	}
+
 	t.Run("memlock", func(t *testing.T) {
 		locks := memlock.New()
 		test(t, func() (lock.Locker, lock.Locker) { return locks, locks })
@@ -61,12 +63,14 @@ func eachChatBackend(t *testing.T, test func(*testing.T, chatBackend)) {
 	withRedis("redsynclock", func(t *testing.T) func(*redistest.Server) lock.Locker {
 		return func(s *redistest.Server) lock.Locker { return openRedsync(t, s.Client()) }
 	})
+
 	if !testkit.Full {
 		return
 	}
 	withRedis("redislock-serverless", func(t *testing.T) func(*redistest.Server) lock.Locker {
 		return func(s *redistest.Server) lock.Locker { return openServerless(t, s) }
 	})
+
 	withRedis("pglock", func(t *testing.T) func(*redistest.Server) lock.Locker {
 		db := pgtest.Pool(t, pgtest.Start(t).URL("postgres"))
 		require.NoError(t, pglock.Migrate(t.Context(), db))
@@ -77,6 +81,7 @@ func eachChatBackend(t *testing.T, test func(*testing.T, chatBackend)) {
 			return l
 		}
 	})
+
 	withRedis("zklock", func(t *testing.T) func(*redistest.Server) lock.Locker {
 		server := zktest.Start(t)
 		return func(*redistest.Server) lock.Locker {
@@ -108,6 +113,7 @@ func startChat(t *testing.T, backend chatBackend, model http.Handler, options fu
 		}
 		g, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: keyfuncs.Const("chat"), Store: store}, opts...)
 		require.NoError(t, err)
+
 		mux, guarded := http.NewServeMux(), httplock.Wrap(g)(model)
 		mux.HandleFunc("GET /", g.Resume)
 		mux.HandleFunc("POST /stop", g.Stop)
@@ -151,6 +157,7 @@ func (s *chatService) send(q chatRequest) *chatReply {
 			r.Header.Set(name, value)
 		}
 	}
+
 	go func() {
 		defer leave()
 		resp, err := s.pods[q.pod].Client().Do(r)
@@ -171,6 +178,7 @@ func (reply *chatReply) read(resp *http.Response) error {
 		body, _ := io.ReadAll(resp.Body)
 		return fmt.Errorf("%d %s", resp.StatusCode, gjson.GetBytes(body, "error.code"))
 	}
+
 	var data, id string
 	for lines := bufio.NewScanner(resp.Body); lines.Scan(); {
 		switch name, value, _ := strings.Cut(lines.Text(), ": "); {
@@ -256,6 +264,7 @@ func (m *scriptedModel) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case <-time.After(testkit.LongTimeout):
 		return
 	}
+
 	select {
 	case <-m.saved:
 	case <-time.After(testkit.LongTimeout):

@@ -42,6 +42,7 @@ func TestConversations(t *testing.T) {
 			sim := &simulation{interrupts: setup&withInterrupt != 0}
 			t.Run(fmt.Sprintf("slots=%t,budget=%t,interrupt=%t", setup&withSlots != 0, setup&withBudget != 0, sim.interrupts), func(t *testing.T) {
 				sim.start(t, backend, setup&withSlots != 0, setup&withBudget != 0)
+
 				var next atomic.Int64
 				var wg sync.WaitGroup
 				for range concurrentUsers {
@@ -52,6 +53,7 @@ func TestConversations(t *testing.T) {
 					})
 				}
 				wg.Wait()
+
 				sim.checkSlots()
 			})
 		}
@@ -90,6 +92,7 @@ func (sim *simulation) start(t *testing.T, backend chatBackend, withSlots, withB
 				sim.messageOf(ctx).acquired()
 			}
 		})}
+
 		if sim.interrupts {
 			opts = append(opts, middleware.WithInterrupt(testkit.LongTimeout))
 		}
@@ -97,6 +100,7 @@ func (sim *simulation) start(t *testing.T, backend chatBackend, withSlots, withB
 			sim.pool = newPool(t, store, poolSize)
 			opts = append(opts, middleware.WithSlots(sim.pool, user))
 		}
+
 		if withBudget {
 			limits := func(*http.Request) []quota.Limit {
 				return []quota.Limit{quota.Tokens(1e9, quota.PerDay(nil)), quota.Concurrent(2)}
@@ -119,6 +123,7 @@ func (sim *simulation) answer(w http.ResponseWriter, r *http.Request) {
 	m := sim.messageOf(r.Context())
 	m.runs.Add(1)
 	time.Sleep(m.think)
+
 	for i := range wordsPerAnswer {
 		if r.Context().Err() != nil {
 			m.interrupted.Store(true)
@@ -131,6 +136,7 @@ func (sim *simulation) answer(w http.ResponseWriter, r *http.Request) {
 		case <-time.After(testkit.LongTimeout): // A lost Stop must not hang the test.
 		}
 	}
+
 	writeDone(w)
 	time.Sleep(m.save)
 }
@@ -163,12 +169,14 @@ func (c *conversation) newMessage() *message {
 		think:       c.pause(), save: c.pause(), gate: make(chan struct{}), holdsKey: make(chan struct{}),
 	}
 	m.open, m.acquired = sync.OnceFunc(func() { close(m.gate) }), sync.OnceFunc(func() { close(m.holdsKey) })
+
 	if m.text = m.id; len(c.sent) > 0 && c.IntN(3) > 0 {
 		m.text = c.sent[len(c.sent)-1].text
 	}
 	if c.IntN(2) == 0 {
 		m.key = m.id
 	}
+
 	c.sent = append(c.sent, m)
 	c.messages.Store(m.id, m)
 	return m
@@ -212,10 +220,12 @@ func (c *conversation) doubleClick(m *message) {
 		c.collect(m, c.send(m.chatRequest), c.again(m))
 		return
 	}
+
 	second := m.chatRequest
 	if _, sharesAcrossPods := c.locks.(*redislock.Locker); sharesAcrossPods {
 		second.pod = c.IntN(2)
 	}
+
 	a, b := c.send(m.chatRequest), c.send(second)
 	a.begun() // A click after the end of the answer would be a new message.
 	b.begun()
@@ -267,6 +277,7 @@ func (c *conversation) reload(m *message) {
 	case <-first.done:
 	}
 	first.leave()
+
 	reply := c.resume("")
 	// The log opens one round trip after the grant.
 	for start := time.Now(); !reply.begun() && errors.Is(reply.err, errNothingRuns) && time.Since(start) < testkit.LongTimeout/4; {
@@ -310,11 +321,13 @@ func (c *conversation) check() {
 		return
 	}
 	assert.NoError(c.t, lease.Release(c.t.Context()))
+
 	for _, m := range c.sent {
 		var whole []string
 		for i := range wordsPerAnswer {
 			whole = append(whole, fmt.Sprint(m.id, "/", i))
 		}
+
 		what := fmt.Sprintf("%s (action %d, key %q, text %q)", m.id, m.action, m.key, m.text)
 		for _, got := range m.clients {
 			if words, failure := cutFailure(got); failure == "" || !m.mayStop {
@@ -323,6 +336,7 @@ func (c *conversation) check() {
 				assert.True(c.t, strings.HasPrefix(strings.Join(whole, " "), words), "%s: got %q", what, got)
 			}
 		}
+
 		switch runs := int(m.runs.Load()); {
 		case m.mustNotRun:
 			assert.Zero(c.t, runs, what)
@@ -333,6 +347,7 @@ func (c *conversation) check() {
 			assert.False(c.t, m.interrupted.Load(), what)
 		}
 	}
+
 	if c.budget != nil {
 		running, err := c.budget.Balance(c.t.Context(), quota.Account{Subject: c.user}, quota.Concurrent(2))
 		assert.NoError(c.t, err)

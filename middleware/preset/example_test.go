@@ -21,11 +21,13 @@ func ExampleChat() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	answer := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Println("calling the model")
 		w.Header().Set("Content-Type", "text/event-stream")
 		fmt.Fprint(w, "data: Hello\n\n")
 	})
+
 	mux := http.NewServeMux()
 	mux.Handle("POST /chats/{chat}/messages", httplock.Wrap(guard)(answer))
 	mux.HandleFunc("GET /chats/{chat}/stream", guard.Resume)
@@ -51,6 +53,7 @@ func ExamplePayments() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	pay := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Println("charging the card")
 		w.WriteHeader(http.StatusCreated)
@@ -87,6 +90,7 @@ func ExampleWebhook() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	handler := httplock.Wrap(guard)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Println("shipping the order")
 		w.WriteHeader(http.StatusNoContent)

@@ -58,18 +58,22 @@ func openServerless(t *testing.T, server *redistest.Server) lock.Locker {
 // eachLocker runs test with the Lockers of two pods.
 func eachLocker(t *testing.T, test func(t *testing.T, a, b lock.Locker)) {
 	t.Parallel()
+
 	t.Run("memlock", func(t *testing.T) {
 		locks := memlock.New()
 		test(t, locks, locks)
 	})
+
 	t.Run("redislock", func(t *testing.T) {
 		server := redistest.Start(t)
 		test(t, sitetest.OpenLocks(t, server), sitetest.OpenLocks(t, server))
 	})
+
 	t.Run("redislock-serverless", func(t *testing.T) {
 		server := redistest.Start(t)
 		test(t, openServerless(t, server), openServerless(t, server))
 	})
+
 	t.Run("redsynclock", func(t *testing.T) {
 		server := redistest.Start(t)
 		test(t, openRedsync(t, server.Client()), openRedsync(t, server.Client()))
@@ -140,6 +144,7 @@ func TestChatIsResumedAndStoppedFromAnotherPod(t *testing.T) {
 		require.NoError(t, err)
 		second, err := preset.Chat(b, config)
 		require.NoError(t, err)
+
 		mux := http.NewServeMux()
 		mux.HandleFunc("/resume", second.Resume)
 		mux.HandleFunc("/stop", second.Stop)
@@ -151,6 +156,7 @@ func TestChatIsResumedAndStoppedFromAnotherPod(t *testing.T) {
 			<-r.Context().Done()
 		})))
 		srv := sitetest.Serve(t, mux, false)
+
 		var streams []*http.Response
 		for _, path := range []string{"/chat", "/chat", "/resume"} {
 			stream, err := srv.Client().Get(srv.URL + path + "?user=ann")
@@ -166,6 +172,7 @@ func TestChatIsResumedAndStoppedFromAnotherPod(t *testing.T) {
 			assert.Contains(t, answer.Text, "data: hello")
 			assert.Error(t, answer.Err)
 		}
+
 		if _, local := a.(*redsynclock.Locker); local {
 			assert.Equal(t, "join/local_store", seen.Problems())
 		} else {
@@ -192,6 +199,7 @@ func TestRedsyncStorePrefix(t *testing.T) {
 
 func TestOptionsThatDoNotFitAPresetWarn(t *testing.T) {
 	locks := memlock.New()
+
 	type build func(...middleware.Option) (*middleware.Guard, error)
 	webhook := func(keep time.Duration) build {
 		return func(opts ...middleware.Option) (*middleware.Guard, error) {
@@ -204,6 +212,7 @@ func TestOptionsThatDoNotFitAPresetWarn(t *testing.T) {
 		}
 	}
 	requiringKey := withOwnRecorder(t, locks, replay.WithRequiredKey())
+
 	for i, tt := range []struct {
 		build   build
 		option  middleware.Option
@@ -275,12 +284,14 @@ func TestWebhookComparesOnlySourceAndEventID(t *testing.T) {
 	eachLocker(t, func(t *testing.T, a, b lock.Locker) {
 		process := counting()
 		require.Equal(t, "run 1", deliver(webhookPod(t, a, "pay", process), event).Body.String())
+
 		second := webhookPod(t, b, "pay", process)
 		require.Equal(t, "run 1", deliver(second, `{"attempt":2,"id":"evt_1"}`, func(r *http.Request) {
 			r.Method, r.URL.Path = http.MethodPut, "/moved"
 			r.Header.Set("Origin", "https://example.com")
 			r.Header.Set("Idempotency-Key", `"malformed`)
 		}).Body.String())
+
 		require.Equal(t, "run 2", deliver(second, `{"id":"evt_2"}`).Body.String())
 		require.Equal(t, "run 3", deliver(webhookPod(t, b, "mail", process), event).Body.String())
 	})
@@ -298,10 +309,12 @@ func TestUnverifiedDeliveryReachesNeitherKeyNorRecord(t *testing.T) {
 			}
 		}
 	}
+
 	forge()
 	denied := guardtest.Await[lock.Denied](t, &seen)
 	require.Empty(t, denied.Key)
 	require.EqualError(t, denied.Err, "secret detail")
+
 	require.Equal(t, "run 1", deliver(pod, event).Body.String())
 	forge()
 }
@@ -332,6 +345,7 @@ func TestEventIDCanReadTheBody(t *testing.T) {
 		n, _ := length(r)
 		fmt.Fprint(w, n)
 	}))
+
 	for _, size := range []int{10, 2 << 20} {
 		assert.Equal(t, fmt.Sprint(size), deliver(pod, strings.Repeat("x", size)).Body.String())
 	}
@@ -357,6 +371,7 @@ func TestWebhookUsesTheEventIDWithAnyRecorder(t *testing.T) {
 				withOwnRecorder(t, l, replay.WithRequiredKey(), replay.WithStorable(func(r replay.Response) bool { return string(r.Body) == "success" })))
 		}
 		pods := []http.Handler{pod(a), pod(b)}
+
 		for i, want := range []string{"fail", "success", "success", "success", "success"} {
 			require.Equal(t, want, deliver(pods[i%2], event).Body.String())
 		}
@@ -396,10 +411,12 @@ func testRunsUntilSuccess(t *testing.T, opts ...middleware.Option) {
 		}
 		w.WriteHeader(status)
 	}, opts...)
+
 	require.Panics(t, func() { deliver(pod, event) })
 	for _, status = range []int{302, 400, 500, 204} {
 		require.Equal(t, status, deliver(pod, event).Code)
 	}
+
 	status = 500
 	require.Equal(t, 204, deliver(pod, event).Code)
 	require.Equal(t, map[string]int{"wYwKDPCmRjoga_G7faUsWLc2Gjkg6L686-4NaWWOnOw": 5}, operations, "the ID must stay the same in every release")

@@ -103,6 +103,7 @@ func BenchmarkTransport(b *testing.B) {
 			stream := sitetest.Events(sitetest.ChatChunks(tokens)) + used9 + done
 			ctx := inJob(b, transportBudget(b, sitetest.OpenLocks(b, redistest.Start(b)), plenty), plenty)
 			client := inMemoryProvider(func() string { return stream })
+
 			b.ReportAllocs()
 			for b.Loop() {
 				callOnce(b, ctx, client)
@@ -120,12 +121,14 @@ func BenchmarkReserveSettle(b *testing.B) {
 	budget := openBudget(b, server)
 	client := redis.NewClient(&redis.Options{Addr: server.Addr()})
 	defer client.Close()
+
 	for _, l := range limited {
 		ours := func(ctx context.Context) error { return spendOnce(ctx, budget, l.limits) }
 		require.NoError(b, ours(b.Context())) // scripts are loaded
 		m := server.Monitor(b)
 		require.NoError(b, ours(b.Context()))
 		pair := m.Stop().TopLevel().WithoutSetUp()
+
 		for _, n := range []int{1, 64} {
 			b.Run(fmt.Sprintf("%s/%d/nothing", l.name, n), func(b *testing.B) { each(b, n, evalsha(client, doNothing(b, client, pair))) })
 			b.Run(fmt.Sprintf("%s/%d/bare", l.name, n), func(b *testing.B) { each(b, n, evalsha(client, pair)) })
@@ -159,6 +162,7 @@ func doNothing(b *testing.B, client *redis.Client, calls redistest.Calls) (other
 		if fields, ok := reply.([]any); ok {
 			text = "return {" + strings.Trim(strings.Join(strings.Fields(fmt.Sprint(fields)), ","), "[]") + "}"
 		}
+
 		sha, err := client.ScriptLoad(b.Context(), text).Result()
 		require.NoError(b, err)
 		c.Args = slices.Clone(c.Args)
@@ -187,6 +191,7 @@ func each(b *testing.B, n int, do func(context.Context) error) {
 			}
 		}
 	}
+
 	var all sync.WaitGroup
 	b.ResetTimer()
 	for i := range n {
@@ -210,6 +215,7 @@ func BenchmarkDenial(b *testing.B) {
 					require.NoError(b, err)
 					defer r.Cancel(b.Context())
 				}
+
 				for b.Loop() {
 					_, err := budget.Reserve(b.Context(), subject, limits, 1)
 					require.Error(b, err)
@@ -228,6 +234,7 @@ func BenchmarkScopes(b *testing.B) {
 	locks, err := redislock.New(client)
 	require.NoError(b, err)
 	defer locks.Close()
+
 	budget := budgetFor(b, locks, threeScopes(plenty, plenty))
 	line.Delay(5 * time.Millisecond)
 	job := quota.Job{Model: "flat", Limits: make(map[quota.Account][]quota.Limit)}
@@ -239,6 +246,7 @@ func BenchmarkScopes(b *testing.B) {
 				r, err := budget.ReserveJob(b.Context(), job)
 				require.NoError(b, err)
 				require.NoError(b, r.Settle(b.Context(), 1))
+
 				start := time.Now()
 				require.NoError(b, client.Ping(b.Context()).Err())
 				pings += time.Since(start)

@@ -27,15 +27,18 @@ func TestReserveAndSettleWithoutAnHTTPRequest(t *testing.T) {
 	eachStore(t, func(t *testing.T, p setup) {
 		b := newBudget(p.locks)
 		limits := []quota.Limit{quota.Tokens(100, time.Hour), quota.Concurrent(2)}
+
 		first, err := b.Reserve(t.Context(), "job", limits, 60)
 		require.NoError(t, err)
 		require.EqualValues(t, 60, first.Tokens())
+
 		_, err = b.Reserve(t.Context(), "job", limits, 60)
 		require.ErrorIs(t, err, quota.ErrExceeded)
 		exceeded := err.(*quota.ExceededError)
 		require.Equal(t, limits[0], exceeded.Limit)
 		require.EqualValues(t, 40, exceeded.Left)
 		require.Positive(t, exceeded.RetryAfter)
+
 		_, err = b.Reserve(t.Context(), "job", limits, 101)
 		require.ErrorAs(t, err, &exceeded)
 		require.Equal(t, quota.Never, exceeded.RetryAfter)
@@ -43,14 +46,17 @@ func TestReserveAndSettleWithoutAnHTTPRequest(t *testing.T) {
 		require.NoError(t, first.Settle(t.Context(), 10))
 		require.ErrorIs(t, first.Settle(t.Context(), 10), quota.ErrEnded)
 		require.ErrorIs(t, first.Cancel(t.Context()), quota.ErrEnded)
+
 		second, err := b.Reserve(t.Context(), "job", limits, 90)
 		require.NoError(t, err)
 		third, err := b.Reserve(t.Context(), "job", limits, 0)
 		require.NoError(t, err)
+
 		_, err = b.Reserve(t.Context(), "job", limits, 0)
 		require.ErrorAs(t, err, &exceeded)
 		require.Equal(t, limits[1], exceeded.Limit)
 		require.Zero(t, exceeded.RetryAfter)
+
 		require.NoError(t, second.Cancel(t.Context()))
 		require.NoError(t, third.Settle(t.Context(), 0))
 		all, err := b.Reserve(t.Context(), "job", limits, 90)
@@ -66,6 +72,7 @@ func TestSettleWorksWithACancelledContext(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		r, err := b.Reserve(ctx, "job", limits, 0)
 		require.NoError(t, err)
+
 		cancel()
 		require.NoError(t, r.Settle(ctx, 0))
 		r, err = b.Reserve(t.Context(), "job", limits, 0)
@@ -84,6 +91,7 @@ func TestReserveFailsWithAZeroLimitOrACancelledContext(t *testing.T) {
 			require.ErrorAs(t, err, &exceeded)
 			require.Equal(t, quota.Never, exceeded.RetryAfter)
 		}
+
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		_, err := b.Reserve(ctx, "job", nil, 0)
@@ -97,11 +105,13 @@ func TestReservationsAreRenewed(t *testing.T) {
 		limits := []quota.Limit{quota.Concurrent(1), quota.Tokens(100, 24*time.Hour)}
 		r, err := b.Reserve(t.Context(), "job", limits, 60)
 		require.NoError(t, err)
+
 		for range 20 {
 			time.Sleep(quota.TTL / 2)
 			_, err = b.Reserve(t.Context(), "job", limits, 1)
 			require.ErrorIs(t, err, quota.ErrExceeded)
 		}
+
 		require.NoError(t, r.Settle(t.Context(), 5))
 		r, err = b.Reserve(t.Context(), "job", limits, 95)
 		require.NoError(t, err)
@@ -135,10 +145,12 @@ func TestInvalidLimitsAreRejected(t *testing.T) {
 		_, err := b.Reserve(t.Context(), "job", limits, 1)
 		require.ErrorContains(t, err, text)
 	}
+
 	_, err := b.Reserve(t.Context(), "", nil, 1)
 	require.ErrorContains(t, err, "the subject is empty")
 	_, err = b.Reserve(t.Context(), "job", nil, -1)
 	require.ErrorContains(t, err, "-1 tokens: must be from 0")
+
 	r, err := b.Reserve(t.Context(), "job", nil, 1)
 	require.NoError(t, err)
 	require.ErrorContains(t, r.Settle(t.Context(), -1), "-1 tokens: must be from 0")
@@ -193,6 +205,7 @@ func TestAdjustAndReset(t *testing.T) {
 		job := quota.Job{Model: "flat", Estimate: quota.Estimate{Prompt: 10}, Limits: map[quota.Account][]quota.Limit{teamAccount: {limit}}}
 		running, err := b.ReserveJob(ctx, job)
 		require.NoError(t, err)
+
 		require.NoError(t, b.Adjust(ctx, teamAccount, limit, 130))
 		balance, err := b.Balance(ctx, teamAccount, limit)
 		require.NoError(t, err)
@@ -203,8 +216,10 @@ func TestAdjustAndReset(t *testing.T) {
 
 		require.NoError(t, b.Adjust(ctx, teamAccount, limit, -60))
 		require.Equal(t, 90, used(t, b, teamAccount, limit))
+
 		require.NoError(t, b.Reset(ctx, teamAccount, limit))
 		require.Equal(t, 20, used(t, b, teamAccount, limit), "the running reservation stays")
+
 		require.NoError(t, running.Settle(ctx, 3))
 		require.Equal(t, 6, used(t, b, teamAccount, limit))
 

@@ -46,6 +46,7 @@ func TestCalendarWindowsFollowTheTimeZone(t *testing.T) {
 		{"before a skipped day", "Pacific/Apia", "2011-12-30T09:00:00Z", PerDay, [4]string{"2011-12-28T10:00:00Z", "2011-12-29T10:00:00Z", "2011-12-30T10:00:00Z", "2011-12-31T10:00:00Z"}},
 		{"after a skipped day", "Pacific/Apia", "2011-12-30T10:00:00Z", PerDay, [4]string{"2011-12-29T10:00:00Z", "2011-12-30T10:00:00Z", "2011-12-31T10:00:00Z", "2012-01-01T10:00:00Z"}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			now, err := time.Parse(time.RFC3339Nano, tt.now)

@@ -28,11 +28,13 @@ func (b *pacedBody) Read(p []byte) (int, error) {
 	if b.next < len(b.parts) {
 		ready = time.After(time.Duration(min(b.next, 1)) * 10 * time.Millisecond)
 	}
+
 	select {
 	case <-b.closed:
 		return 0, net.ErrClosed
 	case <-ready:
 	}
+
 	b.next++
 	if b.parts[b.next-1] == "" {
 		return 0, io.EOF
@@ -55,6 +57,7 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 		message   = stream(`{"type":"message_delta","usage":{"output_tokens":5}}`, `{"type":"message_stop"}`)
 		ended     = stream(`{"event_type":"interaction.completed","interaction":{"usage":{"total_input_tokens":4,"total_output_tokens":5}}}`)
 	)
+
 	block := func(kind string) string {
 		return stream(`{"type":"message_start","message":{"usage":{"input_tokens":4}}}`,
 			`{"type":"content_block_start","content_block":{"type":"`+kind+`"}}`, `{"type":"content_block_stop"}`)
@@ -69,6 +72,7 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 	chatCall := func(arguments string) string {
 		return stream(`{"choices":[{"delta":{"tool_calls":[{"function":{"arguments":"` + arguments + `"}}]}}]}`)
 	}
+
 	var (
 		customCall  = stream(`{"type":"response.custom_tool_call_input.done","output_index":0}`)
 		geminiCall  = stream(`{"candidates":[{"content":{"parts":[{"functionCall":{"name":"f"}}]}}]}`)
@@ -79,6 +83,7 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 		vercelText  = stream(`{"type":"text-delta","id":"t","delta":"hi"}`, `{"type":"text-end","id":"t"}`)
 		vercelUsage = stream(`{"type":"finish","messageMetadata":{"usage":{"inputTokens":4,"outputTokens":5}}}`)
 	)
+
 	for name, tt := range map[string]struct {
 		parts    []string
 		wait     time.Duration
@@ -118,6 +123,7 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 						}
 						return &http.Response{StatusCode: http.StatusOK, Header: header, Body: &pacedBody{parts: tt.parts, closed: make(chan struct{})}}, nil
 					}))
+
 					var response *http.Response
 					start := time.Now()
 					r := exchange{}.charge(t, func(_ http.ResponseWriter, r *http.Request) {
@@ -130,6 +136,7 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 							require.NoError(t, response.Body.Close())
 						}
 					}, quota.WithTransport())
+
 					assert.Equal(t, tt.wait, time.Since(start))
 					assert.Equal(t, tt.exact, r.micros == 87 && !r.estimated(), r)
 					assert.Equal(t, tt.problems, r.problems)

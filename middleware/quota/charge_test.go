@@ -77,6 +77,7 @@ func TestChargeFollowsTheResponse(t *testing.T) {
 			said("7")(w, r)
 		}, 0},
 	}
+
 	eachStore(t, func(t *testing.T, p setup) {
 		for i, tt := range tests {
 			t.Run(tt.name, func(t *testing.T) {
@@ -88,6 +89,7 @@ func TestChargeFollowsTheResponse(t *testing.T) {
 				}
 				s := serve(t, p)
 				user := set("X-User", fmt.Sprint(i))
+
 				s.send(user, chat("50"))
 				settled := guardtest.Await[lock.Settled](t, &s.seen)
 				require.NoError(t, settled.Err)
@@ -107,18 +109,21 @@ func TestDisconnectedClientPaysForSentTokens(t *testing.T) {
 			<-r.Context().Done()
 		}
 		s := serve(t, p)
+
 		ctx, leave := context.WithCancel(t.Context())
 		defer leave()
 		r, err := http.NewRequestWithContext(ctx, http.MethodPost, s.URL, nil)
 		require.NoError(t, err)
 		set("X-User", "u")(r)
 		chat("50")(r)
+
 		resp, err := s.Client().Do(r)
 		require.NoError(t, err)
 		defer resp.Body.Close()
 		got := make([]byte, 3*len(hi))
 		_, err = io.ReadFull(resp.Body, got)
 		require.NoError(t, err)
+
 		leave()
 		require.EqualValues(t, 2+3, guardtest.Await[lock.Settled](t, &s.seen).Tokens)
 	})
@@ -144,6 +149,7 @@ func TestEarlyDisconnectThroughAProxyIsChargedThePrompt(t *testing.T) {
 		close(begun)
 		proxy(w, r)
 	}})
+
 	ctx, leave := context.WithCancel(t.Context())
 	go func() { <-begun; leave() }()
 	a := s.send(chat("50"), func(r *http.Request) { *r = *r.WithContext(ctx) })
@@ -172,6 +178,7 @@ func TestStreamUsageIsRequestedAndHidden(t *testing.T) {
 		"WithoutIncludeUsage": {`{"stream": true, ` + messages, "", hi + stop + used9 + done},
 		"no chat":             {`{"stream":true}`, "", hi + stop + used9 + done},
 	}
+
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
 			seen := make(chan string, 1)
@@ -187,6 +194,7 @@ func TestStreamUsageIsRequestedAndHidden(t *testing.T) {
 				events(w, hi, stop, used9, done)
 			}
 			s := serve(t, p)
+
 			a := s.get(body(tt.sent))
 			require.Equal(t, tt.got, a.Text)
 			if tt.seen == "" {
@@ -254,6 +262,7 @@ func TestChargeByFormat(t *testing.T) {
 		unknown          = "quota/unknown_format"
 	)
 	own := streams(strings.Repeat("event:message\ndata:12345678\n\n", 100))
+
 	for _, tt := range []struct {
 		name     string
 		handler  http.HandlerFunc
@@ -294,6 +303,7 @@ func TestStoredResponseIsChargedOnce(t *testing.T) {
 	whole := writes("application/json", response)
 	completion := writes("application/json", `{"id":"c1","object":"chat.completion","usage":{"total_tokens":900}}`)
 	interaction := writes("application/json", `{"id":"i1","object":"interaction","status":"completed","usage":{"total_tokens":900}}`)
+
 	for _, tt := range []struct {
 		method, path string
 		handler      http.HandlerFunc

@@ -84,12 +84,14 @@ func TestCostOfAResponse(t *testing.T) {
 	completion := func(usage string) http.HandlerFunc {
 		return sendsJSON(`{"object":"chat.completion","choices":[{"finish_reason":"stop"}],"usage":{` + usage + `}}`)
 	}
+
 	const (
 		small   = `"prompt_tokens":200,"completion_tokens":40,`
 		counted = "/v1/messages/count_tokens"
 		twice   = "quota/added_and_relayed"
 	)
 	vercel := dataEvents(200, `{"type":"text-delta","id":"0","delta":"and "}`)
+
 	for _, tt := range []struct {
 		name, path string
 		handler    http.HandlerFunc
@@ -160,6 +162,7 @@ func TestRequestsThatNeedNoBudget(t *testing.T) {
 			a := s.get(changes...)
 			assert.Equal(t, status, a.StatusCode, a.Text)
 		}
+
 		count, large := path("/v1/messages/count_tokens"), body(modelRequest("std", `"system":"`+strings.Repeat("a", 4000)+`",`))
 		expect(ok, count, large)
 		expect(ok, withoutBody, path("/v1/models/llama:8b"))
@@ -198,10 +201,12 @@ func TestFormNamesItsModel(t *testing.T) {
 		assert.Equal(t, "std", r.FormValue("model"))
 		sendsJSON(`{"text":"hi","usage":{"input_tokens":100,"output_tokens":10}}`)(w, r)
 	}})
+
 	upload := func(size int, models ...string) int {
 		text, contentType := form(size, models...)
 		return s.get(body(text), set("Content-Type", contentType)).StatusCode
 	}
+
 	assert.Equal(t, http.StatusOK, upload(10, "std"))
 	assert.Equal(t, http.StatusOK, upload(2<<20, "std"))
 	assert.Equal(t, http.StatusBadRequest, upload(10, "free", "std"))
@@ -224,6 +229,7 @@ func TestPriceOfEachKindOfToken(t *testing.T) {
 		anthropic = `{"type":"message","role":"assistant","stop_reason":"end_turn","usage":{"input_tokens":1,"cache_read_input_tokens":2,"cache_creation_input_tokens":3,"output_tokens":4}}`
 		gemini    = `{"candidates":[{"finishReason":"STOP"}],"usageMetadata":{"promptTokenCount":3,"cachedContentTokenCount":2,"candidatesTokenCount":3,"thoughtsTokenCount":1}}`
 	)
+
 	for name, c := range map[string]struct {
 		path, request, response string
 		want                    int
@@ -245,6 +251,7 @@ func TestPriceOfEachKindOfToken(t *testing.T) {
 
 func TestModelWithoutAPrice(t *testing.T) {
 	s := serve(t, setup{limits: []quota.Limit{plenty}, opts: []quota.Option{withPrices}, handler: said("2")})
+
 	for _, c := range []struct{ path, body, want string }{
 		{"/", `{"model":"M","messages":[]}`, `the model \"M\" is not available`},
 		{"/models/new:streamGenerateContent", `{}`, `the model \"new\" is not available`},
@@ -257,6 +264,7 @@ func TestModelWithoutAPrice(t *testing.T) {
 		assert.Equal(t, http.StatusBadRequest, a.StatusCode)
 		assert.Contains(t, a.Text, c.want)
 	}
+
 	require.Equal(t, http.StatusInternalServerError, s.get(body(`{"model":"negative"}`)).StatusCode)
 	require.Zero(t, s.runs.Load())
 
@@ -272,6 +280,7 @@ func TestAddedCallsReachNestedBudgets(t *testing.T) {
 		reservation, _ := quota.From(r.Context())
 		return reservation
 	}
+
 	for name, c := range map[string]struct {
 		then  http.HandlerFunc
 		extra int
@@ -292,6 +301,7 @@ func TestAddedCallsReachNestedBudgets(t *testing.T) {
 				assert.NoError(t, from(r).Add("flat", quota.Usage{Input: 10, Output: 5}))
 				c.then(w, r)
 			}})
+
 		s.get(chat("10"))
 		assert.Equal(t, 30+c.extra, used(t, inner, userAccount, plenty), name)
 		assert.Equal(t, 30+c.extra, used(t, outer, serviceAccount, plenty), name)
@@ -305,6 +315,7 @@ func TestCostEqualsExactArithmetic(t *testing.T) {
 		random := rand.New(rand.NewPCG(1, 2))
 		var price quota.Price
 		b := budgetFor(t, locks, threeScopes(plenty, plenty), quota.WithPrices(func(string) (quota.Price, bool) { return price, true }))
+
 		for i := range 500 {
 			tokenShift, priceShift := random.IntN(50), random.IntN(63)
 			draw := func(most int64, shift int) int64 {
@@ -312,6 +323,7 @@ func TestCostEqualsExactArithmetic(t *testing.T) {
 			}
 			tokens := func() int64 { return draw(largest, tokenShift) }
 			micros := func() quota.Micros { return quota.Micros(draw(math.MaxInt64, priceShift)) }
+
 			r, err := b.Reserve(t.Context(), fmt.Sprint(i), []quota.Limit{plenty}, 0)
 			require.NoError(t, err)
 			want := big.NewInt(999_999) // rounds the division up
@@ -325,6 +337,7 @@ func TestCostEqualsExactArithmetic(t *testing.T) {
 				add(u.CacheWrite, cmp.Or(price.CacheWrite, price.Input))
 				add(u.Output, price.Output)
 			}
+
 			require.NoError(t, r.Settle(t.Context(), 0))
 			if want.Div(want, big.NewInt(1e6)).Cmp(big.NewInt(largest)) > 0 {
 				want.SetInt64(largest)

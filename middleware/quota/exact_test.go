@@ -54,6 +54,7 @@ func (e exchange) viaTransport(t *testing.T) receipt {
 		header := http.Header{"Content-Type": {cmp.Or(e.contentType, "text/event-stream")}}
 		return &http.Response{StatusCode: http.StatusOK, Header: header, Body: io.NopCloser(text)}, nil
 	}))}
+
 	return e.charge(t, func(_ http.ResponseWriter, r *http.Request) {
 		call := e.newRequest().WithContext(r.Context())
 		call.RequestURI = ""
@@ -86,6 +87,7 @@ func (e exchange) charge(t *testing.T, handler http.HandlerFunc, opts ...quota.O
 	b := budgetFor(t, memlock.New(), scopes, slices.Concat(opts, []quota.Option{listPrices, ledger}, e.opts)...)
 	var seen guardtest.Events
 	guard := httplock.New(lock.Open, keyfuncs.Path, middleware.WithQuota(b), middleware.WithObserver(seen.Observe))
+
 	ctx, leave := context.WithCancel(t.Context())
 	defer leave()
 	guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -94,6 +96,7 @@ func (e exchange) charge(t *testing.T, handler http.HandlerFunc, opts ...quota.O
 			leave()
 		}
 	})).ServeHTTP(httptest.NewRecorder(), e.newRequest().WithContext(ctx))
+
 	r.micros, r.problems = used(t, b, userAccount, plenty), seen.Problems()
 	return r
 }
@@ -114,6 +117,7 @@ func TestZeroForAVisiblePartIsAMissingCount(t *testing.T) {
 			dataEvents(200, `{"type":"content_block_delta","delta":{"text":"hi"}}`) +
 			stream(`{"type":"message_delta","usage":{"output_tokens":`+output+`}}`, `{"type":"message_stop"}`)
 	}
+
 	warnings := map[string]string{"transport": "quota/call_without_usage", "proxy": "quota/no_usage"}
 	for name, response := range map[string]string{
 		"input":                  chat(`"prompt_tokens":0,"completion_tokens":200,"total_tokens":200`),
@@ -152,6 +156,7 @@ func TestOnlyAnEstimateThatCanBeFarOffWarns(t *testing.T) {
 	delta := stream(`{"type":"response.output_text.delta","delta":"hi"}`)
 	step := stream(`{"event_type":"interaction.created","interaction":{"id":"i"}}`, `{"event_type":"step.delta","index":0,"delta":{"type":"text","text":"hi"}}`)
 	candidate := `{"candidates":[{"content":{"parts":[{"text":"hi"}]}}]`
+
 	for name, tt := range map[string]struct {
 		exchange
 		problems string
@@ -240,12 +245,14 @@ func TestCallThatFailsAfterItsStartEventIsFree(t *testing.T) {
 		interaction = `{"event_type":"interaction.created","interaction":{"id":"i"}}`
 		overloaded  = `{"type":"error","event_type":"error","error":{"message":"overloaded"}}`
 	)
+
 	completed := func(status string) string {
 		return `{"event_type":"interaction.completed","interaction":{"status":"` + status + `"}}`
 	}
 	message := func(tokens string) string {
 		return `{"type":"message_start","message":{"usage":{"input_tokens":` + tokens + `}}}`
 	}
+
 	for name, tt := range map[string]struct {
 		exchange
 		micros int

@@ -134,6 +134,7 @@ func (f usageFormat) events(bill counts, early, last usageFault) (all []string) 
 			all = append(all, f.fill(template, c, fault))
 		}
 	}
+
 	add(f.start, counts{input: bill.input, cached: bill.cached, output: 1}, early)
 	for n := range bill.output {
 		add(f.token, counts{input: bill.input, cached: bill.cached, output: n + 1}, early)
@@ -147,6 +148,7 @@ func TestChargeEqualsTheBillOrIsAnEstimate(t *testing.T) {
 	if testkit.Full {
 		seeds = 100
 	}
+
 	for _, f := range usageFormats {
 		t.Run(f.name, func(t *testing.T) {
 			for seed := range seeds {
@@ -157,6 +159,7 @@ func TestChargeEqualsTheBillOrIsAnEstimate(t *testing.T) {
 					bill.thoughts = random.IntN(2) * random.IntN(2000)
 				}
 				micros := 3*(bill.input-bill.cached) + 3*bill.cached/10 + 15*(bill.output+bill.thoughts)
+
 				check := func(e exchange, intact bool) {
 					for way, r := range e.bothWays(t) {
 						if intact {
@@ -176,9 +179,11 @@ func TestChargeEqualsTheBillOrIsAnEstimate(t *testing.T) {
 				check(streamed(intact), true)
 				check(streamed(f.events(bill, fault, fault)), false)
 				check(streamed(f.events(bill, noFault, fault)), false)
+
 				cut := streamed(intact[:1+random.IntN(len(intact))])
 				cut.stopped = random.IntN(2) == 0
 				check(cut, false)
+
 				if f.body != "" {
 					check(exchange{contentType: "application/json", response: f.fill(f.body, bill, noFault)}, true)
 					check(exchange{contentType: "application/json", response: f.fill(f.body, bill, fault)}, false)

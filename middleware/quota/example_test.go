@@ -29,6 +29,7 @@ func ExampleFor() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	guarded := httplock.New(locks, keyfuncs.Header("X-User"), middleware.WithQuota(budget))
 	model := guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, `{"usage":{"prompt_tokens":1000,"completion_tokens":200}}`)

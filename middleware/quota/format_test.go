@@ -17,6 +17,7 @@ func TestStoredFormat(t *testing.T) {
 	locks, server := openLocks(t)
 	b := budgetFor(t, locks, append(threeScopes(plenty, plenty), quota.Scope{Subject: keyfuncs.Path, Limits: always()}))
 	ctx, rdb, limits := t.Context(), server.Client(), []quota.Limit{plenty, quota.Tokens(100, month)}
+
 	r, err := b.ReserveJob(ctx, quota.Job{
 		Model: "flat", Estimate: quota.Estimate{Prompt: 7},
 		Limits: map[quota.Account][]quota.Limit{teamAccount: limits, {Subject: "u"}: limits},

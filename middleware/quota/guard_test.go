@@ -37,6 +37,7 @@ func TestRejectedRequestsAreFree(t *testing.T) {
 		p.limits = []quota.Limit{quota.Requests(2, time.Minute), quota.Concurrent(1), quota.Tokens(1000, quota.PerDay(nil))}
 		p.handler = gate.Before(guardtest.Nothing)
 		s := serve(t, p)
+
 		first := make(chan answer, 1)
 		go func() { first <- s.send(path("/first"), chat("1")) }()
 		<-gate.Begun
@@ -45,6 +46,7 @@ func TestRejectedRequestsAreFree(t *testing.T) {
 			requireDenied(t, a, middleware.RateLimited)
 			require.Equal(t, "1", a.Header.Get("X-Ratelimit-Remaining-Requests"))
 		}
+
 		gate.Open()
 		require.Equal(t, http.StatusOK, (<-first).StatusCode)
 		require.Equal(t, http.StatusOK, s.get(chat("1")).StatusCode)
@@ -66,6 +68,7 @@ func TestConcurrencyIsFreedHoweverTheHandlerEnds(t *testing.T) {
 			}
 		},
 	}
+
 	eachStore(t, func(t *testing.T, p setup) {
 		for name, end := range ends {
 			t.Run(name, func(t *testing.T) {
@@ -79,6 +82,7 @@ func TestConcurrencyIsFreedHoweverTheHandlerEnds(t *testing.T) {
 					}
 				}
 				s := serve(t, p)
+
 				ctx, leave := context.WithCancel(t.Context())
 				first := make(chan answer, 1)
 				go func() {
@@ -86,6 +90,7 @@ func TestConcurrencyIsFreedHoweverTheHandlerEnds(t *testing.T) {
 				}()
 				<-gate.Begun
 				requireDenied(t, s.get(user, path("/second")), middleware.RateLimited)
+
 				if name == "client disconnects" {
 					leave()
 				}
@@ -106,16 +111,20 @@ func TestDefaultEstimateFitsSmallLimits(t *testing.T) {
 		p.handler = said("10")
 		s := serve(t, p)
 		noMaxTokens := body(`{"model":"m","messages":[{"role":"user","content":"hello"}]}`)
+
 		a := s.get(noMaxTokens)
 		require.Equal(t, http.StatusOK, a.StatusCode)
 		a.left(t, "74") // Reserves the prompt and a quarter of the rest of the limit.
+
 		for range 3 {
 			require.Equal(t, http.StatusOK, s.get(noMaxTokens).StatusCode)
 		}
 		s.get(chat("1")).left(t, "57") // 100 - 4*10 used - 3 reserved
+
 		large := s.get(chat("200"))
 		requireDenied(t, large, middleware.InsufficientQuota)
 		require.Contains(t, large.Text, "the request exceeds the limit: 100 tokens per minute; it needs up to 202 tokens; ask for a shorter answer (max_tokens)")
+
 		less := s.get(chat("80"))
 		requireDenied(t, less, middleware.RateLimited)
 		require.Contains(t, less.Text, "not enough tokens are left: 100 tokens per minute; the request needs up to 82, with 50 left; ask for a shorter answer (max_tokens)")
@@ -131,6 +140,7 @@ func TestLimitsAreComputedOncePerRequest(t *testing.T) {
 	gate := guardtest.NewGate()
 	defer gate.Open()
 	limits := func(*http.Request) []quota.Limit { planned.Add(1); return []quota.Limit{quota.Requests(10, time.Hour)} }
+
 	var pods [2]*site
 	for i := range pods {
 		locks := sitetest.OpenLocks(t, server)
@@ -141,12 +151,14 @@ func TestLimitsAreComputedOncePerRequest(t *testing.T) {
 			handler: gate.Before(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Set-Cookie", "a=b") }),
 		})
 	}
+
 	answers := make(chan answer, 2)
 	go func() { answers <- pods[0].send() }()
 	<-gate.Begun
 	go func() { answers <- pods[1].send() }()
 	followed := func() bool { return len(server.Keys("reqlock:{/}:lock:*")) > 0 }
 	require.Eventually(t, followed, patience, time.Millisecond)
+
 	gate.Open()
 	for range 2 {
 		a := <-answers
@@ -165,6 +177,7 @@ func TestOnlyRequestsThatRunTheHandlerAreCharged(t *testing.T) {
 		p.guard = []middleware.Option{middleware.WithJoin(join.New(p.locks)), middleware.WithReplay(replay.New(p.locks, time.Minute)), middleware.WithWait(10 * time.Millisecond)}
 		p.handler = gate.Before(said("7"))
 		s := serve(t, p)
+
 		answers := make(chan answer, 5)
 		same := []change{chat("10"), set("Idempotency-Key", "k")}
 		go func() { answers <- s.send(same...) }()
@@ -172,17 +185,21 @@ func TestOnlyRequestsThatRunTheHandlerAreCharged(t *testing.T) {
 		for range 2 {
 			go func() { answers <- s.send(same...) }()
 		}
+
 		busy := s.get(chat("11"))
 		require.Equal(t, http.StatusTooManyRequests, busy.StatusCode)
 		require.Contains(t, busy.Text, `"reason":"busy"`)
+
 		gate.Open()
 		for range 3 {
 			a := <-answers
 			require.Equal(t, http.StatusOK, a.StatusCode, a.Text)
 		}
+
 		replayed := s.get(same...)
 		require.Equal(t, "true", replayed.Header.Get(replay.ReplayedHeader))
 		require.Empty(t, replayed.Header.Get("Ratelimit"), "the first response's header must not be replayed")
+
 		a := s.get(chat("10"))
 		require.Equal(t, "98", a.Header.Get("X-Ratelimit-Remaining-Requests"))
 		a.left(t, "981") // 1000 - 7 used - 12 reserved
@@ -198,14 +215,17 @@ func TestExhaustedSubjectIsRejectedWithoutWaiting(t *testing.T) {
 		p.guard = []middleware.Option{middleware.WithWait(time.Minute)}
 		p.handler = gate.Before(guardtest.Nothing)
 		s := serve(t, p)
+
 		first := make(chan answer, 1)
 		go func() { first <- s.send() }()
 		<-gate.Begun
+
 		start := time.Now()
 		for _, b := range []change{body(""), body("a"), body("b")} {
 			requireDenied(t, s.get(b), middleware.InsufficientQuota)
 		}
 		require.Less(t, time.Since(start), patience)
+
 		gate.Open()
 		require.Equal(t, http.StatusOK, (<-first).StatusCode)
 		s.requireRuns(1)
@@ -222,15 +242,18 @@ func TestLimitsMayChange(t *testing.T) {
 			}
 			return []quota.Limit{quota.Requests(n, time.Hour)}
 		}
+
 		p.budget = quota.New(p.locks, keyfuncs.Header("X-User"), plan)
 		p.handler = guardtest.Nothing
 		s := serve(t, p)
 		of := func(n string) change { return set("X-Plan", n) }
+
 		require.Equal(t, "2", s.get(of("3")).Header.Get("X-Ratelimit-Remaining-Requests"))
 		require.Equal(t, "1", s.get(of("3")).Header.Get("X-Ratelimit-Remaining-Requests"))
 		requireDenied(t, s.get(of("2")), middleware.RateLimited)
 		requireDenied(t, s.get(of("0")), middleware.InsufficientQuota)
 		require.Equal(t, "97", s.get(of("100")).Header.Get("X-Ratelimit-Remaining-Requests"))
+
 		unlimited := s.get()
 		require.Equal(t, http.StatusOK, unlimited.StatusCode)
 		require.Empty(t, unlimited.Header.Get("Ratelimit"))
@@ -248,6 +271,7 @@ func TestNestedGuardsChargeEachBudgetOnce(t *testing.T) {
 			if !same {
 				inner = quota.New(nil, keyfuncs.Header("X-User"), limits)
 			}
+
 			var s *site
 			p := setup{budget: b}
 			p.handler = func(w http.ResponseWriter, r *http.Request) {
@@ -256,6 +280,7 @@ func TestNestedGuardsChargeEachBudgetOnce(t *testing.T) {
 				g.Serve(w, r, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "done") }))
 			}
 			s = serve(t, p)
+
 			require.Equal(t, "done", s.get().Text)
 			left := func(b *quota.Budget) string {
 				return serve(t, setup{budget: b, handler: guardtest.Nothing}).get().Header.Get("X-Ratelimit-Remaining-Requests")
@@ -279,6 +304,7 @@ func TestWaitingRequestIsNotRejectedForTheHoldersReservation(t *testing.T) {
 				defer gate.Open()
 				p.limits, p.handler = []quota.Limit{limit}, gate.Before(said("5"))
 				s := serve(t, p)
+
 				answers := make(chan answer, 2)
 				go func() { answers <- s.send(chat("50")) }()
 				<-gate.Begun
@@ -286,6 +312,7 @@ func TestWaitingRequestIsNotRejectedForTheHoldersReservation(t *testing.T) {
 				a := s.get(chat("50"), path("/at once"))
 				requireDenied(t, a, middleware.RateLimited) // The client may retry.
 				require.NotEqual(t, "false", a.Header.Get("X-Should-Retry"))
+
 				gate.Open()
 				for range cap(answers) {
 					a := <-answers
@@ -306,6 +333,7 @@ func TestNewerRequestInterruptsTheHolderOfTheLastSlot(t *testing.T) {
 		}
 	}
 	s := serve(t, p)
+
 	older := make(chan answer, 1)
 	go func() { older <- s.send(body("1")) }()
 	<-begun
@@ -324,12 +352,14 @@ func TestObserverPanicLeavesNoReservationOrRecord(t *testing.T) {
 					once.Do(func() { panic(http.ErrAbortHandler) })
 				}
 			})}
+
 			key := func(*http.Request) {}
 			if recorded {
 				p.guard = append(p.guard, middleware.WithReplay(replay.New(p.locks, time.Minute)))
 				key = set("Idempotency-Key", "k")
 			}
 			s := serve(t, p)
+
 			require.Error(t, s.send(key).Err)
 			a := s.get(key)
 			require.Equal(t, http.StatusOK, a.StatusCode, a.Text)
@@ -346,6 +376,7 @@ func TestBodyWithoutContentLengthIsCountedAndBounded(t *testing.T) {
 	prompt := func(n int) change {
 		return body(`{"max_tokens":10,"messages":[{"role":"user","content":"` + strings.Repeat("four", n) + `"}]}`)
 	}
+
 	s.get(prompt(20_000), undeclared).left(t, "79990")
 	a := s.get(prompt(400_000), undeclared)
 	require.Equal(t, http.StatusRequestEntityTooLarge, a.StatusCode, a.Text)

@@ -22,6 +22,7 @@ func TestRateLimitHeaders(t *testing.T) {
 		}
 		p.handler = said("10")
 		s := serve(t, p)
+
 		a := s.get(chat("20")) // reserves 22
 		require.Equal(t, []string{
 			`"requests-per-minute";q=2;w=60, "requests-per-90s";q=100;w=90, "tokens-per-1500ms";q=1000;qu="tokens";w=2, ` +
@@ -56,10 +57,12 @@ func TestRequestAfterRetryAfterIsServed(t *testing.T) {
 		p.limits = []quota.Limit{quota.Tokens(100, 2*time.Second)}
 		p.handler = said("60")
 		s := serve(t, p)
+
 		for range 3 {
 			require.Equal(t, http.StatusOK, s.get(chat("58")).StatusCode)
 			a := s.get(chat("58"))
 			requireDenied(t, a, middleware.RateLimited)
+
 			after, err := time.ParseDuration(a.Header.Get("Retry-After-Ms") + "ms")
 			require.NoError(t, err)
 			time.Sleep(after - time.Millisecond)
@@ -86,12 +89,14 @@ func TestRateLimitAgreesWithRetryAfter(t *testing.T) {
 		p.limits = []quota.Limit{quota.Requests(10, 20*time.Second), quota.Requests(10, 30*time.Second)}
 		p.handler = said("1")
 		s := serve(t, p)
+
 		a := s.get()
 		for a.StatusCode == http.StatusOK {
 			a = s.get()
 		}
 		retryAfter, err := strconv.Atoi(a.Header.Get("Retry-After"))
 		require.NoError(t, err)
+
 		matches := exhausted.FindAllStringSubmatch(a.Header.Get("Ratelimit"), -1)
 		require.NotEmpty(t, matches)
 		for _, match := range matches {

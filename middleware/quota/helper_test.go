@@ -64,6 +64,7 @@ func serve(t *testing.T, p setup) *site {
 	if p.budget == nil {
 		p.budget = quota.New(p.locks, keyfuncs.Header("X-User"), always(p.limits...), p.opts...)
 	}
+
 	opts := []middleware.Option{middleware.WithQuota(p.budget), middleware.WithWait(patience), middleware.WithObserver(s.seen.Observe)}
 	h := httplock.New(s.locks, keyfuncs.Path, append(opts, p.guard...)...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s.runs.Add(1)
@@ -72,6 +73,7 @@ func serve(t *testing.T, p setup) *site {
 	if p.outside != nil {
 		h = p.outside(h)
 	}
+
 	if p.bubbled {
 		s.bubbled, _ = bubble.Serve(t, &http.Server{Handler: h})
 	} else {

@@ -30,6 +30,7 @@ func TestMemoryEvictsIdleSubjects(t *testing.T) {
 		const many = 1000
 		m := newMemory()
 		minute := reservations.Limit{Name: "tokens/1m", Kind: reservations.Tokens, N: 100, Length: time.Minute}
+
 		reserveMany := func(prefix string, ttl time.Duration) {
 			for i := range many {
 				r := reservations.Reservation{ID: "id", Tokens: 60, Limits: []reservations.Limit{minute}, TTL: ttl}
@@ -38,20 +39,24 @@ func TestMemoryEvictsIdleSubjects(t *testing.T) {
 				require.Equal(t, -1, reply.Denied)
 			}
 		}
+
 		spent := func(subject string) int64 {
 			reply, err := m.Look(t.Context(), subject, reservations.Reservation{ID: "look", Limits: []reservations.Limit{minute}, TTL: time.Minute})
 			require.NoError(t, err)
 			return reply.Standings[0].Spent
 		}
+
 		reserveMany("first", time.Second)
 		time.Sleep(30 * time.Second)
 		reserveMany("second", time.Hour)
 		require.Len(t, m.all, 2*many, "the first group's windows are still active")
 		require.EqualValues(t, 60, spent("first7"))
+
 		time.Sleep(30 * time.Minute)
 		reserveMany("third", time.Second)
 		require.Len(t, m.all, 2*many, "the second group still holds reservations")
 		require.Zero(t, spent("first7"))
+
 		require.NoError(t, m.Renew(t.Context(), "second7", "id", 10*time.Hour))
 		time.Sleep(2 * time.Hour)
 		reserveMany("fourth", time.Second)
@@ -79,6 +84,7 @@ func TestMemoryResetsAMonthlyLimitAtTheEndOfTheMonth(t *testing.T) {
 			now := time.Now().UTC()
 			return time.Date(now.Year(), now.Month()+time.Month(months), 1, 0, 0, 0, 0, time.UTC)
 		}
+
 		ask := func(id string) reservations.Reply {
 			reply, err := m.Reserve(t.Context(), "subject", reservations.Reservation{ID: id, Tokens: 60, TTL: time.Minute, Limits: []reservations.Limit{{
 				Name: "tokens/month", Kind: reservations.Tokens, N: 100, Calendar: [4]time.Time{begin(-1), begin(0), begin(1), begin(2)},
@@ -86,11 +92,13 @@ func TestMemoryResetsAMonthlyLimitAtTheEndOfTheMonth(t *testing.T) {
 			require.NoError(t, err)
 			return reply
 		}
+
 		for month := range 14 {
 			require.Equal(t, -1, ask(fmt.Sprint("first", month)).Denied)
 			denied := ask("second")
 			require.Equal(t, 0, denied.Denied)
 			require.Equal(t, time.Until(begin(1)), denied.Wait)
+
 			time.Sleep(denied.Wait - time.Millisecond)
 			require.Equal(t, 0, ask("second").Denied)
 			time.Sleep(time.Millisecond)

@@ -62,6 +62,7 @@ func TestFilesDoNotCountAsText(t *testing.T) {
 		if c.chunked {
 			r.ContentLength = -1
 		}
+
 		assert.Equal(t, c.tokens, chargeOf(t, r, func(_ http.ResponseWriter, r *http.Request) {
 			got, _ := io.ReadAll(r.Body)
 			assert.True(t, string(got) == c.body, name)
@@ -74,6 +75,7 @@ func TestTwoWayStreamIsNotReadToItsEnd(t *testing.T) {
 	byLength := quota.WithEstimate(func(_ *http.Request, body []byte) quota.Estimate {
 		return quota.Estimate{Prompt: int64(len(body)), Completion: quota.Unknown}
 	})
+
 	synctest.Test(t, func(t *testing.T) {
 		charge := func(contentType string, opts ...quota.Option) int64 {
 			open, _ := io.Pipe()
@@ -84,6 +86,7 @@ func TestTwoWayStreamIsNotReadToItsEnd(t *testing.T) {
 				assert.NoError(t, err)
 			}, opts...)
 		}
+
 		for _, contentType := range []string{"application/grpc", "application/connect+json", "application/x-ndjson"} {
 			assert.EqualValues(t, 2*len(message)/4, charge(contentType), contentType)
 		}
@@ -261,6 +264,7 @@ func (api modelAPI) exchange(t *testing.T, response string) (charge int64, repla
 			_, _ = io.WriteString(w, response)
 		},
 	})
+
 	request := []change{path(api.path), body(strings.Replace(api.request, "PART", api.text, 1)), set("Idempotency-Key", "k")}
 	first, retry := s.get(request...), s.get(request...)
 	require.EqualValues(t, 1, s.runs.Load())
@@ -281,6 +285,7 @@ func TestModelResponses(t *testing.T) {
 				assert.Equal(t, wantReplayed, replayed)
 			})
 		}
+
 		answer := api.stream[1]
 		for i, s := range api.stream {
 			check(fmt.Sprintf("text, %d events", i+1), api.events(i+1, answer.data), s.charge, s.replayed)
@@ -289,6 +294,7 @@ func TestModelResponses(t *testing.T) {
 		for _, failure := range api.failures {
 			check("error", api.events(2, answer.data)+"data: "+failure+"\n\n", answer.charge, false)
 		}
+
 		check("only an error", "data: "+api.failures[0]+"\n\n", 2, false)
 		check("large media", withMedia(api.events(len(api.stream), api.media)), 100, true)
 		check("body", api.body, 100, true)

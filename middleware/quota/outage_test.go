@@ -57,6 +57,7 @@ func newLinkedPod(t *testing.T, store *bubble.Store) linkedPod {
 	limits := func(r *http.Request) []quota.Limit { return plans[r.Header.Get("X-User")] }
 	estimate := quota.WithEstimate(func(*http.Request, []byte) quota.Estimate { return quota.Estimate{Prompt: 10} })
 	p.budget = quota.New(locks, keyfuncs.Header("X-User"), limits, estimate)
+
 	p.site = serve(t, setup{
 		bubbled: true, locks: locks, budget: p.budget,
 		guard: []middleware.Option{middleware.WithFallback(memlock.New())},
@@ -110,6 +111,7 @@ func TestOutageRejectsBudgetsAndLimitsRatesLocally(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				store := bubble.NewStore(t, bubble.Single)
 				pods := []linkedPod{newLinkedPod(t, store), newLinkedPod(t, store)}
+
 				for _, p := range pods {
 					for plan := range plans {
 						assert.Equal(t, http.StatusOK, p.get(user(plan)).StatusCode)
@@ -130,15 +132,18 @@ func TestOutageRejectsBudgetsAndLimitsRatesLocally(t *testing.T) {
 						assert.Contains(t, a.Text, "the quota service is unavailable")
 						assert.NotEmpty(t, a.Header.Get("Retry-After"))
 					}
+
 					_, err := p.budget.Reserve(t.Context(), "budget", plans["budget"], 1)
 					assert.ErrorIs(t, err, lock.ErrUnavailable)
 					assert.Empty(t, guardtest.Of[lock.FallbackBegan](&p.seen), "no request may use the fallback")
+
 					for range 5 {
 						assert.Equal(t, http.StatusOK, p.get(user("rate")).StatusCode)
 					}
 					assert.Contains(t, p.get(user("rate")).Text, middleware.RateLimited)
 					assert.Len(t, guardtest.Of[lock.FallbackBegan](&p.seen), 1)
 				}
+
 				assert.ErrorIs(t, during.settle(), lock.ErrUnavailable)
 				time.Sleep(quota.TTL / 2) // Renewals fail, too.
 				tokens, requests := 2+7+10, 2
@@ -146,6 +151,7 @@ func TestOutageRejectsBudgetsAndLimitsRatesLocally(t *testing.T) {
 					store.Servers[0].FlushAll()
 					tokens, requests = 0, 0
 				}
+
 				for _, p := range pods {
 					p.link.Resume()
 				}
@@ -155,6 +161,7 @@ func TestOutageRejectsBudgetsAndLimitsRatesLocally(t *testing.T) {
 					assert.Equal(t, http.StatusOK, p.get(user("budget")).StatusCode)
 				}
 				assert.Equal(t, tokens+2, pods[1].spent("budget"))
+
 				if err := after.settle(); tt.losesData {
 					assert.ErrorIs(t, err, quota.ErrLapsed)
 				} else {
@@ -163,6 +170,7 @@ func TestOutageRejectsBudgetsAndLimitsRatesLocally(t *testing.T) {
 				}
 				assert.Equal(t, tokens+2, pods[1].spent("budget"))
 				assert.Zero(t, used(t, pods[1].budget, quota.Account{Subject: "budget"}, quota.Concurrent(5)))
+
 				assert.Equal(t, http.StatusOK, pods[0].get(user("rate")).StatusCode)
 				assert.Equal(t, requests+1, pods[1].spent("rate"))
 			})
@@ -177,6 +185,7 @@ func TestUnreachablePodLosesItsSlotsAndIsChargedItsEstimatesUntilItSettles(t *te
 		link, account := store.NewLink(), quota.Account{Subject: "u"}
 		unreachable, other := newBudget(openLinked(t, link)), newBudget(openLinked(t, store.NewLink()))
 		slots, tokens := quota.Concurrent(2), quota.Tokens(1000, month)
+
 		reserveTwice := func(b *quota.Budget, n int64) (both [2]*quota.Reservation) {
 			for i := range both {
 				r, err := b.Reserve(t.Context(), "u", []quota.Limit{slots, tokens}, n)
@@ -186,10 +195,12 @@ func TestUnreachablePodLosesItsSlotsAndIsChargedItsEstimatesUntilItSettles(t *te
 			}
 			return both
 		}
+
 		late := reserveTwice(unreachable, 100)
 		disconnect(link)
 		time.Sleep(quota.TTL - time.Millisecond)
 		require.Equal(t, 2, used(t, other, account, slots))
+
 		time.Sleep(time.Millisecond)
 		reserveTwice(other, 10)
 		require.Equal(t, 2*100+2*10, used(t, other, account, tokens))
@@ -255,8 +266,10 @@ func TestAllScopesAreSettledAfterAnOutage(t *testing.T) {
 		job := quota.Job{Model: "flat", Limits: map[quota.Account][]quota.Limit{userAccount: {plenty}, serviceAccount: {plenty}}}
 		r, err := b.ReserveJob(t.Context(), job)
 		require.NoError(t, err)
+
 		disconnect(link)
 		require.ErrorIs(t, r.Settle(t.Context(), 7), lock.ErrUnavailable)
+
 		link.Resume()
 		time.Sleep(2 * time.Second)
 		require.Equal(t, 14, used(t, b, userAccount, plenty))
@@ -288,6 +301,7 @@ func TestRedisFillsAfterTheLockIsGranted(t *testing.T) {
 				}
 				seen.Observe(ctx, e)
 			})}
+
 			var locks lock.Locker = store
 			switch name {
 			case "redsynclock":
@@ -297,6 +311,7 @@ func TestRedisFillsAfterTheLockIsGranted(t *testing.T) {
 			case "memlock":
 				locks = memlock.New()
 			}
+
 			a := limitedPod(t, locks, store, quota.Requests(10, time.Minute), guardtest.Nothing, opts...)()
 			if !admitted {
 				require.Equal(t, http.StatusServiceUnavailable, a.StatusCode)
@@ -316,8 +331,10 @@ func TestLostChargeIsReported(t *testing.T) {
 			bubbled: true, budget: quota.New(store, keyfuncs.Path, always(quota.Requests(10, time.Minute))),
 			handler: func(http.ResponseWriter, *http.Request) { disconnect(link) },
 		})
+
 		require.Equal(t, http.StatusOK, s.get().StatusCode)
 		require.Empty(t, s.seen.Problems(), "the charge is still pending")
+
 		require.NoError(t, store.Close())
 		require.Equal(t, "quota/charge_lost", s.seen.Problems())
 	})

@@ -42,6 +42,7 @@ func TestPodsNeverExceedTheLimit(t *testing.T) {
 				// that Redis appears to be unavailable.
 				pods = append(pods, startPod(t, server, fmt.Sprintf("%[1]s=%[2]d/2s,%[1]s=1000000000/month", limit.kind, limit.n)))
 			}
+
 			seed := uint64(time.Now().UnixNano())
 			t.Log("seed", seed)
 			watched := watch(t, server, limit.kind+"-per-2s")
@@ -53,6 +54,7 @@ func TestPodsNeverExceedTheLimit(t *testing.T) {
 
 			require.LessOrEqual(t, counters.most, limit.n)
 			require.LessOrEqual(t, all.most(), limit.n)
+
 			windows := slices.Sorted(maps.Keys(counters.windows))
 			var counted int64
 			for _, start := range windows {
@@ -110,6 +112,7 @@ func spendAtRandom(t *testing.T, pods []*pod, most int64, seed uint64) ledger {
 		})
 	}
 	clients.Wait()
+
 	var all ledger
 	for _, p := range parts {
 		all.entries, all.denied = append(all.entries, p.entries...), append(all.denied, p.denied...)
@@ -139,11 +142,13 @@ func (l *ledger) ask(t *testing.T, p *pod, most int64, random *rand.Rand) {
 	if random.IntN(2) == 0 {
 		s.work = time.Duration(random.IntN(20)) * time.Millisecond
 	}
+
 	sent := time.Now().UnixMilli()
 	a := p.post(s)
 	if !assert.NoError(t, a.Err) {
 		return
 	}
+
 	if a.StatusCode == http.StatusTooManyRequests {
 		assert.Contains(t, a.Text, `"reason":"rate_limit_exceeded"`)
 		l.denied = append(l.denied, denied{sent, time.Now().UnixMilli()})
@@ -154,6 +159,7 @@ func (l *ledger) ask(t *testing.T, p *pod, most int64, random *rand.Rand) {
 		l.unavailable++
 		return
 	}
+
 	e, outcome := entry{sent: sent, settled: s.tokens}, ""
 	_, err := fmt.Sscanf(a.Text, "began %d\nsettled %s", &e.began, &outcome)
 	assert.NoError(t, err, a.Text)
@@ -176,6 +182,7 @@ func (l *ledger) settled() (sum int64) {
 func (l *ledger) most() (most int64) {
 	sure := slices.DeleteFunc(slices.Clone(l.entries), func(e entry) bool { return e.sent/window != e.began/window })
 	slices.SortFunc(sure, func(a, b entry) int { return int(a.began - b.began) })
+
 	var start, spent, before int64
 	for _, e := range sure {
 		switch at := e.began - e.began%window; at - start {
@@ -239,6 +246,7 @@ func watch(t *testing.T, server *redistest.Server, limit string) (end func() cou
 		w.counts = append(w.counts, reading{s.now, s.counts(window)})
 		w.most = max(w.most, s.counts(window))
 	}
+
 	done := make(chan struct{})
 	var looking sync.WaitGroup
 	looking.Go(func() {
@@ -252,6 +260,7 @@ func watch(t *testing.T, server *redistest.Server, limit string) (end func() cou
 			}
 		}
 	})
+
 	stop := sync.OnceFunc(func() { close(done); looking.Wait() })
 	t.Cleanup(stop)
 	return func() counterHistory { stop(); return w }

@@ -83,6 +83,7 @@ func TestReplayAndQuotaTakeFiveRoundTrips(t *testing.T) {
 	locks, err := redislock.New(client, redislock.WithTimeout(testkit.LongTimeout))
 	require.NoError(t, err)
 	defer locks.Close()
+
 	s := serve(t, setup{
 		locks:   locks,
 		limits:  []quota.Limit{quota.Tokens(1000, time.Hour)},
@@ -109,6 +110,7 @@ func TestReplayUnderTheLockSpendsNothing(t *testing.T) {
 		guard:   []middleware.Option{middleware.WithReplay(lateRecorder{replay.New(nil, time.Minute)})},
 		handler: said("7"),
 	})
+
 	for _, key := range []string{"a", "a", "b", "b"} { // the last replay finds the quota used up
 		require.Equal(t, http.StatusOK, s.get(set("Idempotency-Key", key)).StatusCode, key)
 	}
@@ -129,6 +131,7 @@ func TestRecordIncludesWhatTheQuotaHeldBack(t *testing.T) {
 			fmt.Fprint(w, stream)
 		},
 	})
+
 	request := body(`{"model":"m","stream":true,"max_tokens":10,"messages":[{"role":"user","content":"hi"}]}`)
 	for range 2 {
 		require.Equal(t, stream, s.get(path("/v1/chat/completions"), request, set("Idempotency-Key", "a")).Text)
@@ -149,12 +152,14 @@ func TestRetryIsNotDeniedBetweenTheReservationAndTheClaimOfItsFirstAttempt(t *te
 		budget := quota.New(nil, keyfuncs.Path, func(*http.Request) []quota.Limit { return []quota.Limit{quota.Requests(1, time.Hour)} })
 		handler := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithQuota(budget),
 			middleware.WithReplay(slowClaimer{replay.New(nil, time.Hour)}))(http.HandlerFunc(guardtest.Nothing))
+
 		post := func() *httptest.ResponseRecorder {
 			w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", nil)
 			r.Header.Set("Idempotency-Key", "k")
 			handler.ServeHTTP(w, r)
 			return w
 		}
+
 		go post()
 		synctest.Wait()
 		retry := post()
@@ -165,6 +170,7 @@ func TestRetryIsNotDeniedBetweenTheReservationAndTheClaimOfItsFirstAttempt(t *te
 func TestRetryIsNotDeniedTheQuotaThatItsFirstAttemptUses(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store, gate := bubble.NewStore(t, bubble.Single), guardtest.NewGate()
+
 		pod := func() func(...change) sitetest.Answer {
 			locks := openRedsync(t, store.NewLink().Client())
 			stores := openLinked(t, store.NewLink())
@@ -174,10 +180,12 @@ func TestRetryIsNotDeniedTheQuotaThatItsFirstAttemptUses(t *testing.T) {
 			return func(changes ...change) sitetest.Answer { return sitetest.Post(client, "http://site.test/", changes...) }
 		}
 		first, second, done := pod(), pod(), make(chan sitetest.Answer)
+
 		go func() { done <- first(set("Idempotency-Key", "k")) }()
 		<-gate.Begun
 		assert.Contains(t, second(set("Idempotency-Key", "k")).Text, middleware.InProgress)
 		assert.Contains(t, second(set("Idempotency-Key", "other")).Text, middleware.InsufficientQuota)
+
 		gate.Open()
 		require.Equal(t, http.StatusOK, (<-done).StatusCode)
 	})

@@ -70,6 +70,7 @@ func TestBatchOutsideAGuardPassesThroughTheTransport(t *testing.T) {
 func TestEmbeddingIsChargedNoOutput(t *testing.T) {
 	text := `"` + strings.Repeat("four", 10) + `"`
 	content := `{"content":{"parts":[{"text":` + text + `}]}}`
+
 	for _, tt := range []struct {
 		path, request, response string
 		estimated               bool
@@ -89,6 +90,7 @@ func TestEmbeddingIsChargedNoOutput(t *testing.T) {
 			assert.Empty(t, r.problems, "%s, %s", tt.path, way)
 		}
 	}
+
 	for _, path := range []string{"/v2/embed", "/v2/rerank"} {
 		r := exchange{path: path, request: `{"model":"std","texts":["a"]}`, contentType: "application/json", response: "{}"}.viaTransport(t)
 		assert.Zero(t, r.calls[0].Usage.Output, path)

@@ -160,6 +160,7 @@ func TestScopesOutlastAFullRedis(t *testing.T) {
 	defer locks.Close()
 	b := budgetFor(t, locks, threeScopes(plenty, plenty, plenty))
 	s := serve(t, setup{budget: b, handler: said("2"), guard: []middleware.Option{middleware.WithOutageWait(time.Minute)}})
+
 	setMemory("1")
 	require.Equal(t, http.StatusOK, s.get(chat("10"), inTeam).StatusCode)
 	for _, account := range []quota.Account{userAccount, teamAccount, serviceAccount} {

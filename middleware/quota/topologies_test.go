@@ -55,9 +55,11 @@ func TestPodsShareBudgetsOnACluster(t *testing.T) {
 	cluster := redistest.StartCluster(t)
 	pods := openAllKinds(t, func() redis.UniversalClient { return cluster.Client() })
 	admin := cluster.Client()
+
 	for _, master := range cluster.Masters() {
 		name := cluster.Key(master, "user")
 		require.Equal(t, master.Addr(), cluster.Owner(quotaKey(name)).Addr())
+
 		var served, refused atomic.Int32
 		var all sync.WaitGroup
 		for i := range 20 {
@@ -73,6 +75,7 @@ func TestPodsShareBudgetsOnACluster(t *testing.T) {
 			})
 		}
 		all.Wait()
+
 		require.EqualValues(t, 5, served.Load())
 		require.EqualValues(t, 15, refused.Load())
 		s, err := readLimit(t.Context(), admin, name, "tokens-per-month/UTC")
@@ -86,9 +89,11 @@ func TestReplicatedUsageSurvivesASentinelFailover(t *testing.T) {
 	t.Parallel()
 	sentinel := redistest.StartSentinel(t)
 	pods := openAllKinds(t, func() redis.UniversalClient { return sentinel.Client() })
+
 	for _, p := range pods {
 		require.Equal(t, http.StatusOK, p.get(user("u")).StatusCode)
 	}
+
 	old := sentinel.Master()
 	for _, replica := range sentinel.Replicas() {
 		require.Eventually(t, func() bool {
@@ -96,6 +101,7 @@ func TestReplicatedUsageSurvivesASentinelFailover(t *testing.T) {
 			return err == nil && s.spent == 2*3 && s.held == 0
 		}, patience, 10*time.Millisecond)
 	}
+
 	old.Kill()
 	sentinel.AwaitMaster(old)
 	for i, p := range pods {
@@ -106,6 +112,7 @@ func TestReplicatedUsageSurvivesASentinelFailover(t *testing.T) {
 		}, 2*patience, 20*time.Millisecond)
 		require.Contains(t, a.Header.Get("Ratelimit"), fmt.Sprintf(`"requests-per-31622400s";r=%d`, 5-2-(i+1)))
 	}
+
 	require.Equal(t, http.StatusOK, pods[0].get(user("u")).StatusCode)
 	requireDenied(t, pods[1].get(user("u")), middleware.RateLimited)
 	s, err := readLimit(t.Context(), sentinel.Client(), "u", "tokens-per-month/UTC")
@@ -130,6 +137,7 @@ func testScopesHold(t *testing.T, open func() (*redislock.Locker, error)) {
 	const price, perUser, perTeam, total = 1001, 6, 50, 100 // the limits are in requests
 	scopes := threeScopes(quota.Cost(perTeam*price, month), quota.Cost(total*price, month), quota.Cost(perUser*price, month), quota.Concurrent(10))
 	exact := quota.WithEstimate(func(*http.Request, []byte) quota.Estimate { return quota.Estimate{Prompt: 1, Completion: 1} })
+
 	var b *quota.Budget
 	var pods [3]*site
 	for i := range pods {
@@ -139,6 +147,7 @@ func testScopesHold(t *testing.T, open func() (*redislock.Locker, error)) {
 		b = budgetFor(t, locks, scopes, exact)
 		pods[i] = serve(t, setup{budget: b, handler: said("2")})
 	}
+
 	send := func(i int) {
 		member := i / 10
 		team := min(member/5, 2) // The last team reaches its own limit, and the others those of their users.
@@ -147,6 +156,7 @@ func testScopesHold(t *testing.T, open func() (*redislock.Locker, error)) {
 			assert.Contains(t, []int{http.StatusOK, http.StatusTooManyRequests}, a.StatusCode)
 		}
 	}
+
 	var clients sync.WaitGroup
 	for i := range 300 {
 		clients.Go(func() { send(i) })
@@ -161,12 +171,14 @@ func testScopesHold(t *testing.T, open func() (*redislock.Locker, error)) {
 		}
 		return all
 	}
+
 	runs := int(pods[0].runs.Load() + pods[1].runs.Load() + pods[2].runs.Load())
 	require.Positive(t, runs)
 	require.LessOrEqual(t, runs, total)
 	require.Equal(t, runs*price, sum("user", 30, perUser))
 	require.Equal(t, runs*price, sum("team", 3, perTeam))
 	require.Equal(t, runs*price, used(t, b, serviceAccount, plenty))
+
 	require.NoError(t, b.Reset(t.Context(), serviceAccount, plenty))
 	require.Zero(t, used(t, b, serviceAccount, plenty))
 }

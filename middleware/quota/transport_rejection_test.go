@@ -43,6 +43,7 @@ func TestRejectedCallIsReportedToTheClient(t *testing.T) {
 	const denial, event = `"reason":"insufficient_quota"`, "event: error\ndata: {"
 	fails := func(w http.ResponseWriter) { http.Error(w, "secret", http.StatusBadGateway) }
 	nothing := func(http.ResponseWriter) {}
+
 	anthropicEnd := func(reason string) string {
 		return `data: {"type":"message_start","message":{"usage":{"input_tokens":1}}}` + "\n\n" +
 			`data: {"type":"message_delta","delta":{"stop_reason":"` + reason + `"}}` + "\n\n" + `data: {"type":"message_stop"}` + "\n\n"
@@ -56,6 +57,7 @@ func TestRejectedCallIsReportedToTheClient(t *testing.T) {
 	interactionEnd := func(status string) string {
 		return `data: {"event_type":"interaction.completed","interaction":{"status":"` + status + `"}}` + "\n\n"
 	}
+
 	for _, tt := range []struct {
 		name, model, before string
 		after               func(http.ResponseWriter)
@@ -95,6 +97,7 @@ func TestRejectedCallIsReportedToTheClient(t *testing.T) {
 				handler = httplock.New(memlock.New(), keyfuncs.Path)(handler)
 			}
 			s := serve(t, setup{budget: transportBudget(t, memlock.New(), quota.Cost(155, month)), handler: handler.ServeHTTP})
+
 			a := s.send()
 			assert.Equal(t, tt.status, a.StatusCode, tt.name)
 			for _, text := range tt.has {
@@ -126,6 +129,7 @@ func TestHandlerKeepsItsErrorAfterAnOuterDeadline(t *testing.T) {
 		defer cancel()
 		w, r := httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodPost, "/", nil)
 		user("u")(r)
+
 		guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			unreachable := roundTripper(func(*http.Request) (*http.Response, error) { return nil, errors.ErrUnsupported })
 			call := sitetest.Read(quota.Transport(unreachable).RoundTrip(exchange{}.newRequest().WithContext(r.Context())))
@@ -161,6 +165,7 @@ func TestAnotherAgentsCallDoesNotHideARejection(t *testing.T) {
 				respond(w, r)
 			},
 		})
+
 		assert.Contains(t, s.send(set("Idempotency-Key", "k")).Text, `"reason":"insufficient_quota"`, name)
 		assert.NotEqual(t, http.StatusOK, s.send(set("Idempotency-Key", "k")).StatusCode, "%s: the retry", name)
 	}
@@ -191,6 +196,7 @@ func TestDenialAfterAChargedCallForbidsARetry(t *testing.T) {
 	tokens := quota.Tokens(1000, 25*time.Second) // so that no wait exceeds 59 seconds
 	eachAdapter(t, func(t *testing.T, serve func(*quota.Budget, http.HandlerFunc) *site) {
 		answers, refuses := newProvider(t, said("2")), newProvider(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(529) })
+
 		for name, tt := range map[string]struct {
 			before      func(context.Context)
 			shouldRetry string
@@ -208,6 +214,7 @@ func TestDenialAfterAChargedCallForbidsARetry(t *testing.T) {
 			job := inJob(t, b, tokens)
 			held, err := answers.open(job, modelRequest("std", `"max_tokens":900,`)) // Its reservation makes the rejection temporary.
 			require.NoError(t, err)
+
 			a := serve(b, func(w http.ResponseWriter, r *http.Request) {
 				tt.before(r.Context())
 				answers.call(r.Context(), modelRequest("std", `"max_tokens":950,`))
@@ -226,6 +233,7 @@ func TestKeepAliveAfterARejectedCallDoesNotFinishAStream(t *testing.T) {
 	const sse, lines, half, halfLine = "text/event-stream", "application/x-ndjson", "data: half\n\n", `{"text":"half"}` + "\n"
 	eachAdapter(t, func(t *testing.T, serve func(*quota.Budget, http.HandlerFunc) *site) {
 		p := newProvider(t, said("2"))
+
 		for _, tt := range []struct {
 			contentType, before, after string
 			whole                      bool
@@ -257,6 +265,7 @@ func TestKeepAliveAfterARejectedCallDoesNotFinishAStream(t *testing.T) {
 				p.call(r.Context(), streamRequest)
 				_, _ = io.WriteString(w, tt.after)
 			})
+
 			first, retry := s.send(set("Idempotency-Key", "k")), s.send(set("Idempotency-Key", "k"))
 			assert.Equal(t, !tt.whole && tt.contentType == sse, strings.Contains(first.Text, `"code":"insufficient_quota"`), "denial: %#v", tt)
 			assert.Equal(t, !tt.whole && tt.contentType != sse, first.Err != nil, "abort: %#v", tt)
@@ -283,6 +292,7 @@ func TestTransportCanUseTheLastMicro(t *testing.T) {
 				w.WriteHeader(p.call(r.Context(), streamRequest).StatusCode)
 			}
 		}})
+
 		require.Equal(t, http.StatusOK, s.get().StatusCode)
 		requireDenied(t, s.get(body(modelRequest("free", ""))), middleware.InsufficientQuota)
 		require.EqualValues(t, 1, s.runs.Load())
@@ -305,6 +315,7 @@ func TestOutageRejectsACallOnlyIfItsRequestHasACalendarLimit(t *testing.T) {
 				link, tokens, calls := bubble.NewStore(t, bubble.Single).NewLink(), quota.Tokens(1000, time.Hour), 0
 				ctx := inJob(t, transportBudget(t, openLinked(t, link), tokens), tt.requests, tokens)
 				disconnect(link)
+
 				a := sitetest.Read(quota.Transport(roundTripper(func(*http.Request) (*http.Response, error) {
 					calls++
 					return &http.Response{StatusCode: http.StatusOK, Header: http.Header{}, Body: http.NoBody}, nil

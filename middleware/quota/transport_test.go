@@ -90,6 +90,7 @@ func TestTransportChargesEachCallToNestedBudgets(t *testing.T) {
 				assert.NoError(t, reservation.Add("std", quota.Usage{Input: 1}))
 				said("5000")(w, r)
 			}})
+
 		require.Equal(t, http.StatusOK, s.get(body("hello")).StatusCode)
 		assert.EqualValues(t, 19, guardtest.Await[lock.Settled](t, &s.seen).Tokens)
 		assert.Equal(t, 87+870+3, used(t, inner, serviceAccount, plenty))
@@ -107,6 +108,7 @@ func TestTransportChangesOnlyWhatItMust(t *testing.T) {
 	history := modelRequest("std", `"user":"`+strings.Repeat("a", 100<<10)+`",`)
 	replaceBody := func(r *http.Request) { r.Body = io.NopCloser(strings.NewReader(history)) }
 	largeAsked := strings.Replace(large, "null", `{"include_usage":true}`, 1)
+
 	for _, tt := range []struct {
 		name, sent, received string
 		changes              []change
@@ -139,6 +141,7 @@ func TestTransportChangesOnlyWhatItMust(t *testing.T) {
 			events(w, hi+stop+used9+done)
 		})).ServeHTTP)
 		b := transportBudget(t, memlock.New(), plenty, tt.opts...)
+
 		var request, before *http.Request
 		keep := func(r *http.Request) { request, before = r, r.Clone(r.Context()) }
 		assert.NoError(t, p.call(inJob(t, b, plenty), tt.sent, append(tt.changes, keep)...).Err, tt.name)
@@ -155,6 +158,7 @@ func TestResentCallAlsoAsksForUsage(t *testing.T) {
 		assert.Equal(t, `{"stream_options":{"include_usage":true},`+streamRequest[1:], string(received))
 		events(w, hi+stop+used9+done)
 	})
+
 	p.client.Transport = quota.Transport(roundTripper(func(r *http.Request) (_ *http.Response, err error) {
 		_ = r.Body.Close()
 		resent := r.Clone(r.Context())
@@ -162,6 +166,7 @@ func TestResentCallAlsoAsksForUsage(t *testing.T) {
 		require.NoError(t, err)
 		return p.server.Client().Transport.RoundTrip(resent)
 	}))
+
 	assert.NoError(t, p.call(inJob(t, transportBudget(t, memlock.New(), plenty), plenty), streamRequest).Err)
 }
 
@@ -188,8 +193,10 @@ func TestCallThatEndsEarly(t *testing.T) {
 			<-r.Context().Done()
 		}
 	}
+
 	// Each caller reads the first event, which must not wait for the next one.
 	closes := func(body io.Closer, _ func()) { _ = body.Close() }
+
 	for _, tt := range []struct {
 		name     string
 		provider http.HandlerFunc
@@ -209,12 +216,14 @@ func TestCallThatEndsEarly(t *testing.T) {
 		if tt.provider == nil {
 			p.client.Transport = quota.Transport(roundTripper(func(*http.Request) (*http.Response, error) { return nil, errors.New("refused") }))
 		}
+
 		ctx, cancel := context.WithCancel(inJob(t, b, plenty))
 		if response, _ := p.open(ctx, streamRequest); tt.then != nil {
 			_, err := response.Body.Read(make([]byte, 1))
 			require.NoError(t, err, tt.name)
 			tt.then(response.Body, cancel)
 		}
+
 		assert.EventuallyWithT(t, func(c *assert.CollectT) {
 			runtime.GC()
 			assert.Equal(c, tt.micros, used(t, b, userAccount, plenty))
@@ -244,10 +253,12 @@ func TestTransportWarnsOfUnchargedCalls(t *testing.T) {
 	var log bytes.Buffer
 	defer slog.SetDefault(slog.Default())
 	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
+
 	p := newProvider(t, streams(hi+stop+done))
 	calls := func(_ http.ResponseWriter, r *http.Request) { p.call(r.Context(), streamRequest) }
 	losesContext := func(http.ResponseWriter, *http.Request) { p.call(t.Context(), streamRequest) }
 	transport, limits := []quota.Option{quota.WithTransport()}, []quota.Limit{quota.Tokens(1000, month)}
+
 	for _, tt := range []struct {
 		setup
 		problems string
@@ -262,6 +273,7 @@ func TestTransportWarnsOfUnchargedCalls(t *testing.T) {
 		s.get()
 		assert.Equal(t, tt.problems, s.seen.Problems())
 	}
+
 	assert.EqualValues(t, 5, p.calls.Load())
 	assert.Equal(t, 1, strings.Count(log.String(), "call_without_budget"))
 }
@@ -296,12 +308,14 @@ func TestWithChargeReceivesEachCall(t *testing.T) {
 		for i := range tt.want {
 			tt.want[i].Model = "std"
 		}
+
 		var calls []quota.Call
 		flatRate := quota.WithCharge(func(_ context.Context, c quota.Call) quota.Micros {
 			calls = append(calls, c)
 			return 7
 		})
 		b := budgetFor(t, memlock.New(), threeScopes(plenty, plenty, plenty), listPrices, flatRate)
+
 		newProvider(t, tt.handler).call(inJob(t, b, plenty), streamRequest)
 		s := serve(t, setup{budget: b, handler: tt.handler})
 		s.get(body(streamRequest))
@@ -321,6 +335,7 @@ func TestFailedChargeFunctionKeepsThePrice(t *testing.T) {
 			reservation, _ := quota.From(r.Context())
 			assert.NoError(t, reservation.Add("std", quota.Usage{Output: 1}))
 		}})
+
 		s.get()
 		assert.Equal(t, 15, used(t, b, userAccount, plenty))
 		assert.Equal(t, "quota/charge_failed", s.seen.Problems())
@@ -331,6 +346,7 @@ func TestTransportDoesNotCopyALargeRequest(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	p := newProvider(t, func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		events(w, stop+used9+done)
@@ -338,6 +354,7 @@ func TestTransportDoesNotCopyALargeRequest(t *testing.T) {
 	b := transportBudget(t, memlock.New(), plenty)
 	ctx := inJob(t, b, plenty)
 	request := `{"messages":[{"content":[{"image_url":"` + strings.Repeat("A", 40<<20) + `"}]}],"stream":true,"model":"std"}`
+
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
 	require.Equal(t, stop+done, p.call(ctx, request).Text)

@@ -212,18 +212,22 @@ func reclaim(t testing.TB, s subject) {
 	if !ok {
 		return
 	}
+
 	reclaim := func(fence uint64, data string) *records.Record {
 		r, err := store.Reclaim(t.Context(), s.id, records.Claim{Fence: fence, Data: data, Keep: keep, Over: true})
 		require.NoError(t, err)
 		return r
 	}
+
 	const failed = "7 \x00failed"
 	s.write(t, 7, failed, true)
 	requireRecord(t, reclaim(8, "\x00failed"), 0, failed)
+
 	for _, fence := range []uint64{9, 9, 10} {
 		require.Nil(t, reclaim(fence, failed))
 		s.has(t, fence, failed)
 	}
+
 	requireRecord(t, reclaim(9, failed), 10, failed)
 	s.write(t, 7, failed, false)
 	s.write(t, 10, "repaired", true)
@@ -251,10 +255,12 @@ func writeSetsLifetime(t testing.TB, s subject) {
 		require.NoError(t, err)
 		require.Nil(t, r)
 	}
+
 	s.write(t, 7, "written", true)
 	written, err := s.Write(t.Context(), short.id, 7, "written", moment)
 	require.NoError(t, err)
 	require.True(t, written)
+
 	require.Eventually(t, func() bool {
 		r, err := s.Get(t.Context(), short.id)
 		return err == nil && r == nil
@@ -281,12 +287,14 @@ func distinctIDs(t testing.TB, s subject) {
 	for len(long) < 10_000 {
 		long += rand.Text()
 	}
+
 	var all []subject
 	for _, key := range []string{"", "a", "a ", "A", "{a}", "a}", "%7Ba%7D", "a:replay:n", "\n", "é", "\x00", "\xff", long + "1", long + "2"} {
 		for _, name := range []string{"n", "N", "-", "_"} {
 			all = append(all, subject{s.Store, records.ID{Key: s.id.Key + key, Name: name}})
 		}
 	}
+
 	for i, s := range all {
 		require.Nil(t, s.claim(t, uint64(i)+1, fmt.Sprint(s.id), false))
 	}

@@ -81,6 +81,7 @@ func (s *toy) Claim(_ context.Context, id records.ID, c records.Claim) (*records
 	}
 	defer s.mu.Unlock()
 	defer s.leave()
+
 	switch {
 	case r == nil && s.peak > 1 && s.has("splits votes"):
 		return &records.Record{Fence: c.Fence + 1}, nil
@@ -92,6 +93,7 @@ func (s *toy) Claim(_ context.Context, id records.ID, c records.Claim) (*records
 	default:
 		return &r.Record, nil
 	}
+
 	s.put(id, c.Fence, c.Data, c.Keep)
 	return nil, nil
 }
@@ -114,6 +116,7 @@ func (s *toy) leave() {
 func (s *toy) Write(_ context.Context, id records.ID, fence uint64, data string, keep time.Duration) (bool, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	r := s.find(id)
 	switch {
 	case r != nil && r.Fence == fence && s.has("claims are not written"):
@@ -128,6 +131,7 @@ func (s *toy) Write(_ context.Context, id records.ID, fence uint64, data string,
 	default:
 		return false, nil
 	}
+
 	if r != nil && s.has("lasts as long as the claim") {
 		keep = time.Until(r.until)
 	}
@@ -147,6 +151,7 @@ func (s *toy) Drop(_ context.Context, id records.ID, fence uint64) error {
 
 func TestSuiteFindsFaults(t *testing.T) {
 	Run(t, func(*testing.T) records.Store { return newToy("") })
+
 	covered := make(map[string]bool)
 	for fault, found := range map[string]string{
 		"miss is an error":          "MissingRecord",
@@ -183,6 +188,7 @@ func TestSuiteFindsFaults(t *testing.T) {
 		}
 		require.True(t, failed, "%s: %s", found, fault)
 	}
+
 	for _, o := range obligations {
 		require.True(t, covered[o.name], "no fault shows that %q can fail", o.name)
 	}

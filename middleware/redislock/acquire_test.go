@@ -27,12 +27,14 @@ func TestAcquireAndReleaseTakeTwoCommands(t *testing.T) {
 	server := redistest.Start(t)
 	l := open(t, server.Client())
 	release(t, acquire(t, l, "key", lock.Options{}))
+
 	const pairs = 50
 	monitor := server.Monitor(t)
 	for i := range pairs {
 		release(t, acquire(t, l, "key", lock.Options{Wait: time.Duration(i%2) * time.Second}))
 	}
 	calls := monitor.Stop().TopLevel()
+
 	require.Equal(t, slices.Repeat([]string{"evalsha"}, 2*pairs), calls.WithoutSetUp().Names())
 	require.Less(t, len(calls), 3*pairs, "the set-up must not be repeated for each lock")
 	require.Equal(t, map[string]int64{"publish": 0, "subscribe": 0}, server.Commands("publish", "subscribe"))
@@ -45,6 +47,7 @@ func TestOnlyOneWaiterPerProcessSendsCommands(t *testing.T) {
 		acquire(t, f.peer(), "key", lock.Options{TTL: longTTL})
 		startWaiter(t.Context(), l, lock.Options{})
 		f.takeCalls()
+
 		var all sync.WaitGroup
 		for range 100 {
 			all.Go(func() {
@@ -75,6 +78,7 @@ func TestTriesShareARoundTrip(t *testing.T) {
 		acquire(t, f.peer(), "key", lock.Options{})
 		f.delay(100 * time.Millisecond)
 		f.takeCalls()
+
 		var all sync.WaitGroup
 		for range 200 {
 			all.Go(func() {
@@ -110,6 +114,7 @@ func TestCancelledAcquireReturnsTheCauseNotErrBusy(t *testing.T) {
 		l := f.open()
 		acquire(t, f.peer(), "key", lock.Options{})
 		f.delay(200 * time.Millisecond)
+
 		for _, wait := range []time.Duration{0, 20 * time.Millisecond} {
 			ctx, cancel := context.WithCancelCause(t.Context())
 			time.AfterFunc(50*time.Millisecond, func() { cancel(errCancelled) })
@@ -127,6 +132,7 @@ func TestFencesRise(t *testing.T) {
 	server := redistest.Start(t, "appendonly yes")
 	ctx := t.Context()
 	l := open(t, server.Client(), redislock.WithRestartGrace(0))
+
 	ends := []struct {
 		name string
 		end  func(lock.Lease)
@@ -143,6 +149,7 @@ func TestFencesRise(t *testing.T) {
 			server.Restart()
 		}},
 	}
+
 	var last uint64
 	for range repeats(3) {
 		for _, e := range ends {
@@ -154,6 +161,7 @@ func TestFencesRise(t *testing.T) {
 				lease, err = l.Acquire(ctx, "key", lock.Options{TTL: longTTL, Wait: patience})
 				return !errors.Is(err, lock.ErrUnavailable)
 			}, patience, time.Millisecond, e.name)
+
 			require.NoError(t, err, e.name)
 			require.Greater(t, lease.Fence(), last, e.name)
 			require.Less(t, lease.Fence(), uint64(1)<<53)
@@ -171,6 +179,7 @@ func TestEachGrantAdvancesTheFenceByOneBlock(t *testing.T) {
 	a, b := open(t, server.Client()), open(t, server.Client())
 	const ahead, block = uint64(1)<<52 + 1, 64 // block is the number of fences per grant
 	require.NoError(t, server.Client().Set(t.Context(), "reqlock:{key}:fence", ahead, 0).Err())
+
 	lease := acquire(t, a, "key", lock.Options{TTL: longTTL})
 	for i := range uint64(5) {
 		require.Equal(t, ahead+1+i*block, lease.Fence())
@@ -179,6 +188,7 @@ func TestEachGrantAdvancesTheFenceByOneBlock(t *testing.T) {
 		lease = requireGranted(t, pending, soon)
 		a, b = b, a
 	}
+
 	release(t, lease)
 	require.Equal(t, ahead+1+6*block, acquire(t, a, "key", lock.Options{}).Fence(), "the fence of a free key")
 }
@@ -199,10 +209,12 @@ func TestForeignValueInTheFenceKeyIsHarmless(t *testing.T) {
 func TestWorkOptionAddsNoCommands(t *testing.T) {
 	t.Parallel()
 	rounds := repeats(20)
+
 	count := func(work func() string) (sent, inScripts int) {
 		server := redistest.Start(t)
 		local, remote := open(t, server.Client()), open(t, server.Client())
 		o := func() lock.Options { return lock.Options{TTL: longTTL, Wait: time.Minute, Work: work()} }
+
 		round := func(l, other *redislock.Locker) {
 			release(t, acquire(t, l, "key", o()))
 			lease := acquire(t, l, "key", o())
@@ -210,8 +222,10 @@ func TestWorkOptionAddsNoCommands(t *testing.T) {
 			release(t, lease)
 			release(t, requireGranted(t, next, soon))
 		}
+
 		round(local, remote) // loads the scripts and opens the inboxes
 		round(remote, local)
+
 		m := server.Monitor(t)
 		for range rounds {
 			round(local, remote)
@@ -219,6 +233,7 @@ func TestWorkOptionAddsNoCommands(t *testing.T) {
 		calls := m.Stop()
 		return len(calls.TopLevel().Named("evalsha", "eval", "publish")), len(calls.InScripts())
 	}
+
 	n := 0
 	plain, plainInScripts := count(func() string { return "" })
 	sent, inScripts := count(func() string { n++; return strings.Repeat("w", n) })
@@ -232,6 +247,7 @@ func TestSameWorkErrorIdentifiesTheRun(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	local, remote := open(t, server.Client()), open(t, server.Client())
+
 	for work, inToken := range map[string]string{ // a token contains short, URL-safe Work, or else a digest
 		"w":                         `\.w$`,
 		"with spaces. and dots":     `\.%[0-9a-f]{64}$`,
@@ -240,6 +256,7 @@ func TestSameWorkErrorIdentifiesTheRun(t *testing.T) {
 	} {
 		lease := acquire(t, local, "key", lock.Options{Work: work})
 		require.Regexp(t, inToken, server.Client().Get(t.Context(), lockKey("key")).Val())
+
 		var run string
 		for _, l := range []*redislock.Locker{local, remote} {
 			for _, wait := range []time.Duration{0, time.Second} {
@@ -261,6 +278,7 @@ func TestNewestInterruptingCallKeepsTheLock(t *testing.T) {
 	for _, stopDelay := range []time.Duration{0, 400 * time.Millisecond} {
 		runInBubble(t, fmt.Sprint(stopDelay), func(t *testing.T, f *fake) {
 			pods := []*redislock.Locker{f.open(), f.open(), f.open()}
+
 			stop := func(lease lock.Lease) {
 				<-lease.Context().Done()
 				time.Sleep(stopDelay)
@@ -269,6 +287,7 @@ func TestNewestInterruptingCallKeepsTheLock(t *testing.T) {
 			interrupt := func(i int) <-chan grant {
 				return startWaiter(t.Context(), pods[i%3], lock.Options{Work: fmt.Sprint("work", i), Interrupt: true})
 			}
+
 			var others sync.WaitGroup
 			first := acquire(t, pods[0], "key", lock.Options{Work: "first"})
 			others.Go(func() { stop(first) })
@@ -282,6 +301,7 @@ func TestNewestInterruptingCallKeepsTheLock(t *testing.T) {
 					}
 				})
 			}
+
 			lease := requireGranted(t, interrupt(5), stopDelay+time.Millisecond)
 			others.Wait()
 			requireAlive(t, lease, time.Second)

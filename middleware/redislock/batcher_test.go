@@ -48,6 +48,7 @@ func TestErrorForOneKeyDoesNotFailItsBatch(t *testing.T) {
 	l := openSerial(t, b.proxy.Addr())
 	require.NoError(t, b.Client().HSet(t.Context(), lockKey("key7"), "a", "b").Err())
 	b.proxy.Delay(20 * time.Millisecond)
+
 	sent, read := b.Commands("evalsha")["evalsha"], reads(t, b.Server)
 	var all sync.WaitGroup
 	for i := range 50 {
@@ -62,6 +63,7 @@ func TestErrorForOneKeyDoesNotFailItsBatch(t *testing.T) {
 		})
 	}
 	all.Wait()
+
 	sent, read = b.Commands("evalsha")["evalsha"]-sent, reads(t, b.Server)-read
 	require.Less(t, read, sent/2, "the calls must share round trips")
 }
@@ -71,6 +73,7 @@ func TestLockingSurvivesConstantScriptFlushes(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	l := openSerial(t, server.Addr())
+
 	flushing, stop := context.WithCancel(t.Context())
 	var flusher sync.WaitGroup
 	flusher.Go(func() {
@@ -78,6 +81,7 @@ func TestLockingSurvivesConstantScriptFlushes(t *testing.T) {
 			assert.NoError(t, server.Client().ScriptFlush(t.Context()).Err())
 		}
 	})
+
 	before := server.Commands("eval")["eval"]
 	for range 20 {
 		acquireMany(t, l, 50)
@@ -92,20 +96,25 @@ func TestCallThatEndsBeforeItsRoundTripSendsNothing(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *fake) {
 		l := f.openWith(f.pool(1))
 		f.silence()
+
 		o := lock.Options{Wait: patience}
 		first := acquireKeyLater(t.Context(), l, "first", o)
 		settle()
 		ctx, cancel := context.WithCancel(t.Context())
 		second, third := acquireKeyLater(ctx, l, "second", o), acquireKeyLater(t.Context(), l, "third", o)
 		settle()
+
 		cancel()
 		require.ErrorIs(t, (<-second).err, context.Canceled)
+
 		closed := make(chan error, 1)
 		go func() { closed <- l.Close() }()
 		require.ErrorIs(t, (<-third).err, lock.ErrUnavailable)
+
 		f.heal()
 		require.ErrorIs(t, (<-first).err, lock.ErrUnavailable)
 		require.NoError(t, <-closed)
+
 		sent := fmt.Sprint(f.takeScripts())
 		require.Contains(t, sent, "{first}")
 		require.NotContains(t, sent, "{second}")
@@ -121,6 +130,7 @@ func TestBatchesFormEarlyAndWaitForNoReply(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	client, sizes := dialPool(t, redistest.Start(t).Addr(), 2*callers), make(chan int)
+
 	client.AddHook(roundTripHook(func(cmds []redis.Cmder) error { // never sends the commands
 		select {
 		case sizes <- len(cmds):
@@ -139,6 +149,7 @@ func TestBatchesFormEarlyAndWaitForNoReply(t *testing.T) {
 		})
 	}
 	close(start)
+
 	roundTrips := 0
 	for sent := 0; sent < callers; roundTrips++ {
 		select {
@@ -156,6 +167,7 @@ func TestQueuedCallsFailWhenAnOutageIsDetected(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *fake) {
 		l := f.openWith(f.pool(1))
 		f.silence()
+
 		start := time.Now()
 		var all sync.WaitGroup
 		for i := range 400 {
@@ -178,10 +190,12 @@ func TestAcquiresDoNotStarveARelease(t *testing.T) {
 			}
 		}))
 		held := acquire(t, l, "held", lock.Options{})
+
 		var all sync.WaitGroup
 		defer all.Wait()
 		all.Go(func() { acquireMany(t, l, 10) })
 		settle()
+
 		start := time.Now()
 		release(t, held)
 		assertElapsed(t, 0, start)
@@ -203,6 +217,7 @@ func openBatching(t *testing.T, client *redis.Client, opts ...redislock.Option) 
 	l := &batchLocker{t: t, gate: make(chan struct{}, 1)}
 	o := client.Options()
 	client = newClient(t, &redis.Options{Addr: o.Addr, Dialer: o.Dialer, Username: o.Username, Password: o.Password, PoolSize: 1})
+
 	client.AddHook(beforeCommand(func(cmd redis.Cmder) {
 		l.blocked.Store(true)
 		l.gate <- struct{}{}
@@ -213,6 +228,7 @@ func openBatching(t *testing.T, client *redis.Client, opts ...redislock.Option) 
 			}
 		}
 	}))
+
 	l.Locker = open(t, client, append(opts, redislock.WithSingleShard())...)
 	release(t, acquire(t, l, "warm", lock.Options{Work: "opens the inbox"}))
 	return l
@@ -226,6 +242,7 @@ func (l *batchLocker) together(first func(), n int, call func(i int)) {
 	l.blocked.Store(false)
 	all.Go(first)
 	eventually(l.t, l.blocked.Load)
+
 	started.Add(n)
 	for i := range n {
 		all.Go(func() {
@@ -235,6 +252,7 @@ func (l *batchLocker) together(first func(), n int, call func(i int)) {
 	}
 	started.Wait()
 	time.Sleep(50 * time.Millisecond) // a call that is later still gets the right result
+
 	<-l.gate
 	all.Wait()
 	require.Greater(l.t, l.combined.Load(), before, "no script was shared")
@@ -261,6 +279,7 @@ func TestSingleShardAcquiresAMixedBatch(t *testing.T) {
 	server := redistest.Start(t)
 	admin, ctx, o := server.Client(), t.Context(), lock.Options{TTL: longTTL}
 	l, peer := openBatching(t, admin), open(t, admin)
+
 	const ahead = uint64(1) << 52
 	earlier := acquire(t, peer, "free", o)
 	release(t, earlier)
@@ -280,12 +299,16 @@ func TestSingleShardAcquiresAMixedBatch(t *testing.T) {
 		require.InDelta(t, ttl+time.Minute, admin.PTTL(ctx, fence).Val(), float64(patience))
 		release(t, got[i].lease)
 	}
+
 	require.Greater(t, got[0].lease.Fence(), earlier.Fence())
 	require.Equal(t, ahead+1, got[1].lease.Fence())
+
 	require.ErrorIs(t, got[2].err, lock.ErrBusy)
 	release(t, held)
+
 	require.ErrorIs(t, got[3].err, lock.ErrBusy, "the batch overtook a waiter")
 	release(t, requireGranted(t, waiter, patience))
+
 	require.ErrorContains(t, got[4].err, "WRONGTYPE")
 	require.Empty(t, server.Keys(lockKey("foreign")))
 	require.NotEqual(t, got[5].err == nil, got[6].err == nil, "exactly one call gets the key")
@@ -317,10 +340,12 @@ func TestSingleShardCleansUpALostBatchAndRefusesItLater(t *testing.T) {
 			batch = args
 			f.holdReplies()
 		}
+
 		for _, g := range l.acquireAll("a", "b", "c", "d") {
 			require.ErrorIs(t, g.err, lock.ErrUnavailable)
 		}
 		require.Len(t, f.keys("*:?[abcd]?:fence"), 4, "Redis has run the batch")
+
 		f.heal()
 		f.requireUnlocked("a")
 
@@ -336,6 +361,7 @@ func TestSingleShardGrantsNothingDuringAFailure(t *testing.T) {
 			b := startBackend(t)
 			l := openBatching(t, dial(t, b.proxy.Addr()), redislock.WithRestartGrace(time.Hour))
 			awaitWarm(t, 1, b.Server)
+
 			f.begin(t, b)
 			b.proxy.Delay(10 * time.Millisecond)
 			each(t, 50, func(i int) {

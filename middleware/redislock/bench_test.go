@@ -34,6 +34,7 @@ func BenchmarkUncontended(b *testing.B) {
 		server := redistest.Start(b)
 		measureLocker(b, open(b, server.Client()), server)
 	})
+
 	b.Run("guard", func(b *testing.B) { // a whole request with an empty handler
 		server := redistest.Start(b)
 		guard := httplock.New(open(b, server.Client()), keyfuncs.Header("X-User-ID"))
@@ -43,6 +44,7 @@ func BenchmarkUncontended(b *testing.B) {
 		w := writer{httptest.NewRecorder()}
 		measure(b, func() int64 { return scriptCalls(server) }, func() { handler.ServeHTTP(w, r) })
 	})
+
 	b.Run("redsync", func(b *testing.B) {
 		server := redistest.Start(b)
 		rs := redsync.New(goredis.NewPool(server.Client()))
@@ -127,6 +129,7 @@ func BenchmarkTopologies(b *testing.B) {
 			servers, process := topology.start()
 			left, right := process(), process()
 			b.Run("pair", func(b *testing.B) { measureLocker(b, left, servers...) })
+
 			b.Run("hand-off", func(b *testing.B) {
 				var took []time.Duration
 				holder, waiter := left, right
@@ -134,6 +137,7 @@ func BenchmarkTopologies(b *testing.B) {
 				for b.Loop() {
 					next := acquireKeyLater(b.Context(), waiter, "handed", lock.Options{Wait: time.Minute})
 					awaitQueueAnywhere(b.Context(), servers, "handed")
+
 					released := time.Now()
 					if err := lease.Release(b.Context()); err != nil {
 						b.Fatal(err)
@@ -142,10 +146,12 @@ func BenchmarkTopologies(b *testing.B) {
 					if g.err != nil {
 						b.Fatal(g.err)
 					}
+
 					took = append(took, g.at.Sub(released))
 					lease, holder, waiter = g.lease, waiter, holder
 				}
 				_ = lease.Release(b.Context())
+
 				slices.Sort(took)
 				b.ReportMetric(float64(took[len(took)/2].Microseconds()), "µs-median/hand-off")
 				b.ReportMetric(float64(took[len(took)*95/100].Microseconds()), "µs-p95/hand-off")
@@ -180,6 +186,7 @@ func BenchmarkReservations(b *testing.B) {
 			month.AddDate(0, -1, 0), month, month.AddDate(0, 1, 0), month.AddDate(0, 2, 0),
 		}},
 	}
+
 	for _, parallel := range []int{1, 32} {
 		b.Run(fmt.Sprint("quota/", parallel), func(b *testing.B) {
 			server := redistest.Start(b)
@@ -192,6 +199,7 @@ func BenchmarkReservations(b *testing.B) {
 				return s.Settle(b.Context(), subject, r.ID, 5)
 			})
 		})
+
 		b.Run(fmt.Sprint("bare/", parallel), func(b *testing.B) {
 			server := redistest.Start(b)
 			bare := redis.NewScript("return {-1, 0, 1, 7200000, 10, 7200000, 1, 0, 10, 2592000000}")
@@ -201,6 +209,7 @@ func BenchmarkReservations(b *testing.B) {
 			for _, l := range limits {
 				reserve = append(reserve, "r", l.Name, l.N, strings.Repeat("1", map[reservations.Kind]int{reservations.Tokens: 30}[l.Kind]))
 			}
+
 			measureParallel(b, server, parallel, func(subject string) error {
 				keys := []string{"reqlock:{" + subject + "}:quota", "reqlock:{" + subject + "}:quota:held"}
 				if err := bare.Run(b.Context(), server.Client(), keys, reserve...).Err(); err != nil {
@@ -220,11 +229,13 @@ func measureParallel(b *testing.B, server *redistest.Server, parallel int, pair 
 			b.Fatal(err)
 		}
 	}
+
 	var subjects atomic.Int64
 	before := scriptCalls(server)
 	b.ReportAllocs()
 	b.SetParallelism(parallel)
 	b.ResetTimer()
+
 	b.RunParallel(func(pb *testing.PB) {
 		subject := fmt.Sprint("subject", subjects.Add(1))
 		for pb.Next() {
@@ -234,6 +245,7 @@ func measureParallel(b *testing.B, server *redistest.Server, parallel int, pair 
 			}
 		}
 	})
+
 	b.StopTimer()
 	b.ReportMetric(float64(scriptCalls(server)-before)/float64(b.N), "commands/op")
 }

@@ -36,6 +36,7 @@ func requireOutageKnown(t *testing.T, l *redislock.Locker) {
 			took = append(took, watch.Stop())
 			requireUnavailable(t, err, took[len(took)-1])
 		}
+
 		slices.Sort(took)
 		require.Less(t, took[35], 5*time.Millisecond, "%s: %v", name, took) // a busy machine may delay a few calls
 	}
@@ -64,12 +65,14 @@ func TestOnlyTheFirstCallOfAnOutageIsSlow(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			onEachTopology(t, func(t *testing.T, q fakes) {
 				l := q.open()
+
 				q.majority().each(begin)
 				requireAcquireFails(t, l, "first", lock.Options{Wait: time.Minute})
 				for range 10 { // during several probes
 					requireFailNow(t, lockCalls(t, l))
 					time.Sleep(200 * time.Millisecond)
 				}
+
 				q.each((*fake).heal)
 				requireRecovered(t, l, "key")
 			})
@@ -168,10 +171,12 @@ func TestFailedProbesAfterAnOutageAreNotANewOutage(t *testing.T) {
 				c.silent.Store(true)
 			}
 		}))
+
 		f.disconnect()
 		requireOutage(t, l)
 		f.heal()
 		eventually(t, func() bool { return tryFree(t, l) })
+
 		hang.Store(true)
 		for range 40 {
 			require.True(t, tryFree(t, l))
@@ -184,9 +189,11 @@ func TestRecoveryIsReportedWithoutTraffic(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *fake) {
 		seen := new(guardtest.Events)
 		l := f.open(redislock.WithObserver(seen.Observe))
+
 		f.disconnect()
 		requireOutage(t, l)
 		require.Len(t, guardtest.Of[lock.BackendFailed](seen), 1)
+
 		f.heal()
 		over := time.Now()
 		recovered := guardtest.Await[lock.BackendRecovered](t, seen)

@@ -93,10 +93,12 @@ func (q fakes) openWith(client func(*fake) *redis.Client, opts ...redislock.Opti
 	if len(q) == 1 {
 		return q[0].openWith(client(q[0]), opts...)
 	}
+
 	var clients []redis.UniversalClient
 	for _, f := range q {
 		clients = append(clients, client(f))
 	}
+
 	t := q[0].t
 	l, err := redislock.NewQuorum(clients, append([]redislock.Option{discardEvents}, opts...)...)
 	require.NoError(t, err)
@@ -122,10 +124,12 @@ func (f *fake) intercept(client *server.Peer, command string, args ...string) (h
 	defer f.mu.Unlock()
 	call := redistest.Call{At: time.Now(), Args: append([]string{command}, args...)}
 	f.calls = append(f.calls, call)
+
 	if reply, ok := f.refused[call.Name()]; ok {
 		client.WriteError(reply)
 		return true
 	}
+
 	if call.Name() != "info" {
 		return false
 	}

@@ -54,9 +54,11 @@ func TestDelayedAcquireAfterABusyReplyLeavesNoLock(t *testing.T) {
 		runInBubble(t, fmt.Sprint(wait), func(t *testing.T, f *fake) {
 			l := f.open()
 			held := acquire(t, f.peer(), "key", lock.Options{})
+
 			f.link.SilenceOpen() // the second attempt uses a new connection
 			_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL, Wait: wait})
 			require.ErrorIs(t, err, lock.ErrBusy)
+
 			release(t, held)
 			time.Sleep(2 * time.Second)
 			f.heal()
@@ -95,6 +97,7 @@ func TestInterruptIsRepeatedAfterALostReply(t *testing.T) {
 	seen := new(guardtest.Events)
 	l := openWarm(t, b, redislock.WithObserver(seen.Observe))
 	held := acquire(t, open(t, b.Client()), "key", lock.Options{TTL: longTTL})
+
 	loseReply(t, b, func() error {
 		found, err := l.Interrupt(t.Context(), "key")
 		assert.True(t, found)
@@ -113,13 +116,16 @@ func TestCleanupOutlastsAnOutage(t *testing.T) {
 		acquire(t, f.peer(), "key", lock.Options{TTL: longTTL})
 		ctx, cancel := context.WithCancel(t.Context())
 		cancelled := startWaiter(ctx, l, lock.Options{})
+
 		f.disconnect()
 		require.ErrorIs(t, mine.Release(t.Context()), lock.ErrUnavailable)
 		cancel()
 		require.Error(t, (<-cancelled).err)
+
 		time.Sleep(longTTL / 2)
 		require.True(t, f.locked("mine"))
 		require.NotEmpty(t, f.queue())
+
 		f.heal()
 		f.requireUnlocked("mine")
 		require.Empty(t, f.queue())
@@ -156,8 +162,10 @@ func TestLateGrantsAreFreedBeforeTheOutageEnds(t *testing.T) {
 		client := f.client()
 		client.AddHook(delayLeaves(50 * time.Millisecond))
 		l := f.openWith(client)
+
 		f.silence()
 		err := requireAcquireFails(t, l, "key", lock.Options{TTL: longTTL})
+
 		f.heal()
 		require.Eventually(t, func() bool {
 			_, err = l.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
@@ -180,6 +188,7 @@ func TestAbandonedTokenIsNotContention(t *testing.T) {
 		}))
 		client.AddHook(delayLeaves(200 * time.Millisecond))
 		l := f.openWith(client)
+
 		for _, o := range []lock.Options{{TTL: longTTL}, {TTL: longTTL, Work: "same"}} {
 			lease := acquire(t, l, "key", o)
 			failing.Store(true)
@@ -197,18 +206,22 @@ func TestWaiterQueuedByAReleaseIsRemovedWhenCancelled(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *fake) {
 		l := f.open(redislock.WithHandoff(1))
 		release(t, acquire(t, l, "key", lock.Options{Work: "opens the inbox"}))
+
 		lease := acquire(t, l, "key", lock.Options{})
 		pending := startWaiter(t.Context(), f.peer(), lock.Options{})
 		ctx, cancel := context.WithCancelCause(t.Context())
 		cancelled := startWaiter(ctx, l, lock.Options{})
+
 		release(t, lease)
 		other := requireGrantedNow(t, pending)
 		settle()
 		require.Len(t, f.queue(), 1)
+
 		cancel(errCancelled)
 		require.ErrorIs(t, (<-cancelled).err, errCancelled)
 		settle()
 		require.Empty(t, f.queue())
+
 		release(t, other)
 		require.False(t, f.locked("key"))
 	})
@@ -230,6 +243,7 @@ func TestWaiterCancelledDuringItsGrantDoesNotDelayTheNext(t *testing.T) {
 			releaseAt := time.Now().Add(time.Millisecond)
 			cancelled := startWaiter(cancelAfter(t, time.Millisecond+time.Duration(step)*latency/2), b, lock.Options{})
 			remaining := startWaiter(t.Context(), c, lock.Options{})
+
 			time.Sleep(time.Until(releaseAt))
 			release(t, lease)
 			releaseUnlessCancelled(t, <-cancelled, errCancelled)
@@ -248,6 +262,7 @@ func TestTryBehindAWaiterCancelledDuringItsGrantReturns(t *testing.T) {
 		lease := acquire(t, l, "key", lock.Options{TTL: longTTL, Wait: soon})
 		ctx, cancel := context.WithCancelCause(t.Context())
 		cancelled := enqueueBehind(ctx, t, l, lock.Options{TTL: longTTL, Wait: time.Minute})
+
 		ended := make(chan struct{})
 		var tries sync.WaitGroup
 		for range 8 {
@@ -267,6 +282,7 @@ func TestTryBehindAWaiterCancelledDuringItsGrantReturns(t *testing.T) {
 				}
 			})
 		}
+
 		go cancel(errCancelled)
 		release(t, lease)
 		if g := <-cancelled; g.err == nil {
@@ -275,6 +291,7 @@ func TestTryBehindAWaiterCancelledDuringItsGrantReturns(t *testing.T) {
 		close(ended)
 		tries.Wait()
 	}
+
 	eventually(t, func() bool { return len(server.Keys("*:lock")) == 0 })
 }
 
@@ -286,6 +303,7 @@ func TestLocalWaiterCancelledDuringTheReleaseLeavesNoLock(t *testing.T) {
 			lease := acquire(t, l, "key", lock.Options{})
 			releaseAt := time.Now().Add(time.Millisecond)
 			cancelled := startWaiter(cancelAfter(t, time.Millisecond+time.Duration(step)*latency/2), l, lock.Options{})
+
 			time.Sleep(time.Until(releaseAt))
 			release(t, lease)
 			releaseUnlessCancelled(t, <-cancelled, errCancelled)
@@ -302,6 +320,7 @@ func TestWaiterCancelledWhileFindingItsGrantKeepsTheNextHolderSafe(t *testing.T)
 		defer cancel()
 		client, peer := f.client(), f.peer()
 		held := acquire(t, peer, "key", lock.Options{TTL: longTTL})
+
 		var armed atomic.Bool
 		client.AddHook(beforeCommand(func(redis.Cmder) {
 			if armed.CompareAndSwap(true, false) { // the first waiter repeats its acquire
@@ -310,6 +329,7 @@ func TestWaiterCancelledWhileFindingItsGrantKeepsTheNextHolderSafe(t *testing.T)
 			}
 		}))
 		l := f.openWith(client)
+
 		first, second := startWaiter(ctx, l, lock.Options{}), startWaiter(t.Context(), l, lock.Options{})
 		armed.Store(true)
 		require.ErrorIs(t, (<-first).err, context.Canceled)
@@ -328,12 +348,14 @@ func TestManyCancelledWaitersAreRemovedConcurrently(t *testing.T) {
 		const n, roundTrip = 30, 60 * time.Millisecond
 		holder, waiter := f.peer(), f.open()
 		ctx, cancel := context.WithCancel(t.Context())
+
 		for i := range n {
 			acquire(t, holder, fmt.Sprint("key", i), lock.Options{})
 			acquireKeyLater(ctx, waiter, fmt.Sprint("key", i), lock.Options{Wait: time.Minute})
 		}
 		settle()
 		require.Len(t, f.keys("*:queue"), n)
+
 		f.delay(roundTrip)
 		cancel()
 		time.Sleep(2 * roundTrip) // the first removal, and one batch for the others
@@ -346,6 +368,7 @@ func TestCloseRemovesWaitersFromTheQueue(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	holder, remaining := open(t, server.Client()), open(t, server.Client())
+
 	for range repeats(20) {
 		cancelled := open(t, server.Client())
 		lease := acquire(t, holder, "key", lock.Options{TTL: longTTL})
@@ -355,11 +378,13 @@ func TestCloseRemovesWaitersFromTheQueue(t *testing.T) {
 			waiters = append(waiters, pending)
 		}
 		next := enqueue(t.Context(), t, server, remaining, 1, lock.Options{TTL: longTTL})
+
 		require.NoError(t, cancelled.Close())
 		require.EqualValues(t, 1, server.Client().ZCard(t.Context(), "reqlock:{key}:queue").Val())
 		for _, pending := range waiters {
 			require.ErrorIs(t, (<-pending).err, lock.ErrUnavailable)
 		}
+
 		release(t, lease)
 		release(t, requireGranted(t, next, soon))
 	}
@@ -371,12 +396,14 @@ func TestAcquirePastItsDeadlineLeavesNoLock(t *testing.T) {
 		runInBubble(t, fmt.Sprint("wait=", wait), func(t *testing.T, f *fake) {
 			l := f.open()
 			f.silence()
+
 			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 			defer cancel()
 			start := time.Now()
 			_, err := l.Acquire(ctx, "key", lock.Options{TTL: longTTL, Wait: wait})
 			require.ErrorIs(t, err, context.DeadlineExceeded)
 			assert.Less(t, time.Since(start), time.Second)
+
 			f.heal()
 			f.requireUnlocked("key")
 			require.True(t, slices.ContainsFunc(f.takeScripts(), isAcquire), "the command did not reach Redis")

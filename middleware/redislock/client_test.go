@@ -43,6 +43,7 @@ func TestClientHooksSeeEachCommandOnce(t *testing.T) {
 	}))
 	l := open(t, client)
 	client.AddHook(beforeCommand(func(redis.Cmder) { late.Add(1) }))
+
 	release(t, acquire(t, l, "key", lock.Options{}))
 	require.EqualValues(t, 2, commands.Swap(0), "locks")
 
@@ -60,6 +61,7 @@ func TestClientHooksSeeEachCommandOnce(t *testing.T) {
 	require.EqualValues(t, 2*200, commands.Load(), "batches")
 	require.Less(t, roundTrips.Load(), commands.Load())
 	require.Zero(t, late.Load(), "a hook that is added after New must not be used")
+
 	require.NoError(t, client.Ping(t.Context()).Err(), "the application must still be able to use its client")
 	require.NotZero(t, late.Load())
 }
@@ -86,17 +88,21 @@ func TestFailingHookCountsAsAnOutage(t *testing.T) {
 			l := f.openWith(client)
 			held := acquire(t, l, "held", lock.Options{TTL: time.Second})
 			released := acquire(t, l, "released", lock.Options{TTL: longTTL})
+
 			armed.Store(true)
 			for _, wait := range []time.Duration{0, time.Second} {
 				require.ErrorContains(t, requireAcquireFails(t, l, "key", lock.Options{Wait: wait}), "hook")
 			}
 			require.Less(t, failures.Load(), int64(400))
+
 			each(t, 20, func(i int) {
 				_, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{Wait: time.Second})
 				assert.ErrorIs(t, err, lock.ErrUnavailable)
 			})
+
 			require.ErrorIs(t, released.Release(t.Context()), lock.ErrUnavailable)
 			require.Equal(t, lock.ErrExpired, awaitEnd(t, held), "no reply reported that the lock was missing")
+
 			armed.Store(false)
 			for _, key := range []string{"key", "released", "held"} {
 				requireRecovered(t, l, key)
@@ -111,6 +117,7 @@ func certificate(t *testing.T) (cert, key string, trust *tls.Config) {
 	t.Helper()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	require.NoError(t, err)
+
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1),
 		NotBefore:    time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
@@ -121,11 +128,13 @@ func certificate(t *testing.T) (cert, key string, trust *tls.Config) {
 	require.NoError(t, err)
 	keyDER, err := x509.MarshalPKCS8PrivateKey(private)
 	require.NoError(t, err)
+
 	dir := t.TempDir()
 	cert, key = filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")
 	certPEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 	require.NoError(t, os.WriteFile(cert, certPEM, 0o600))
 	require.NoError(t, os.WriteFile(key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), 0o600))
+
 	roots := x509.NewCertPool()
 	require.True(t, roots.AppendCertsFromPEM(certPEM))
 	return cert, key, &tls.Config{RootCAs: roots}
@@ -149,6 +158,7 @@ func TestLockerUsesTheClientsTLSCredentialsAndOnConnect(t *testing.T) {
 		fmt.Sprint("tls-port ", port), "tls-cert-file " + cert, "tls-key-file " + key, "tls-ca-cert-file " + cert,
 		"tls-auth-clients no", "tls-cluster yes", "user app on >secret ~* &* +@all",
 	}
+
 	for _, tc := range []struct {
 		name   string
 		config []string
@@ -172,6 +182,7 @@ func TestLockerUsesTheClientsTLSCredentialsAndOnConnect(t *testing.T) {
 					return strings.Contains(server.Client().ClusterInfo(t.Context()).Val(), "cluster_state:ok")
 				}, patience, time.Millisecond)
 			}
+
 			var connected atomic.Int64
 			client := tc.client(&redis.Options{
 				TLSConfig: trust, Username: "app", Password: "secret",
@@ -182,11 +193,13 @@ func TestLockerUsesTheClientsTLSCredentialsAndOnConnect(t *testing.T) {
 			})
 			defer client.Close()
 			l, peer := open(t, client), open(t, client)
+
 			lease := acquire(t, l, "key", lock.Options{})
 			waiter := acquireLater(t.Context(), peer, lock.Options{Wait: patience})
 			awaitKeyQueued(t, server, "key", 1)
 			release(t, lease)
 			release(t, requireGranted(t, waiter, patience))
+
 			require.Positive(t, connected.Load())
 			list, err := server.Client().ClientList(t.Context()).Result()
 			require.NoError(t, err)
@@ -234,6 +247,7 @@ func TestHangingCallbackBlocksNeitherCallsNorClose(t *testing.T) {
 				resumeAt.Store(time.Now().Add(patience).UnixNano())
 				f.link.Cut()
 			}
+
 			var subscriptions atomic.Int32
 			o := f.options()
 			switch callback {
@@ -247,6 +261,7 @@ func TestHangingCallbackBlocksNeitherCallsNorClose(t *testing.T) {
 			case "StreamingCredentialsProvider":
 				o.StreamingCredentialsProvider = credentialsProvider{hang, &subscriptions}
 			}
+
 			l := f.openWith(newClient(t, o))
 			first, second := acquire(t, l, "first", lock.Options{TTL: longTTL}), acquire(t, l, "second", lock.Options{TTL: longTTL})
 
@@ -254,6 +269,7 @@ func TestHangingCallbackBlocksNeitherCallsNorClose(t *testing.T) {
 			for _, wait := range []time.Duration{0, 100 * time.Millisecond, time.Minute} {
 				requireAcquireFails(t, l, "key", lock.Options{Wait: wait})
 			}
+
 			start := time.Now()
 			err := first.Release(t.Context())
 			requireUnavailable(t, err, time.Since(start))
@@ -296,10 +312,12 @@ func TestIdleLockerBacksOffAfterAWrongPassword(t *testing.T) {
 			return "app", "wrong"
 		}
 		l := f.openWith(newClient(t, o))
+
 		each(t, 20, func(i int) {
 			_, err := l.Acquire(t.Context(), fmt.Sprint(i), lock.Options{})
 			assert.ErrorContains(t, err, "WRONGPASS")
 		})
+
 		dials.Store(0)
 		time.Sleep(time.Second)
 		require.Less(t, dials.Load(), int32(10))
@@ -332,6 +350,7 @@ func TestUnreadableHooksAreReported(t *testing.T) {
 	for _, server := range redistest.StartMasters(t, 3) {
 		clients = append(clients, dial(t, server.Addr()))
 	}
+
 	for _, construct := range []func(redislock.Option) (*redislock.Locker, error){
 		func(o redislock.Option) (*redislock.Locker, error) { return redislock.New(clients[0], o) },
 		func(o redislock.Option) (*redislock.Locker, error) { return redislock.NewQuorum(clients, o) },
@@ -344,6 +363,7 @@ func TestUnreadableHooksAreReported(t *testing.T) {
 		}))
 		require.NoError(t, err)
 		require.NoError(t, l.Close())
+
 		warnings := guardtest.Of[lock.Degraded](&events)
 		require.Len(t, warnings, 1)
 		require.ErrorContains(t, warnings[0].Err, "redislock: the hooks of go-redis")

@@ -68,6 +68,7 @@ func TestClusterFailoverThatLosesALockFencesTheOldHolder(t *testing.T) {
 	pods := clusterPods(t, cluster, 2)
 	old := cluster.Masters()[0]
 	key := cluster.Key(old, "k")
+
 	older := acquireUnreplicated(t, old, cluster.Replica(old), func() lock.Lease {
 		return acquire(t, pods[0], key, lock.Options{TTL: ttl})
 	})
@@ -88,6 +89,7 @@ func TestClusterFailoverIsDetectedWithoutLeases(t *testing.T) {
 	key := cluster.Key(old, "k")
 	release(t, acquire(t, l, key, lock.Options{TTL: ttl}))
 	requireReplicated(t, old)
+
 	old.Kill()
 	replaced := make(chan struct{})
 	var callers sync.WaitGroup
@@ -105,6 +107,7 @@ func TestClusterFailoverIsDetectedWithoutLeases(t *testing.T) {
 			}
 		}
 	})
+
 	cluster.AwaitOwner(key, old)
 	replacedAt := time.Now()
 	close(replaced)
@@ -136,6 +139,7 @@ func TestClusterGracePeriodFollowsTheSlot(t *testing.T) {
 			older := acquire(t, pods[0], key, lock.Options{TTL: ttl})
 			release(t, acquire(t, pods[1], cluster.Key(from, "other"), lock.Options{TTL: ttl}))
 			requireReplicated(t, from)
+
 			from.Restart()
 			require.Eventually(t, func() bool { // a restarted node rejects commands at first
 				return from.Client().Del(t.Context(), cluster.Key(from, "nothing")).Err() == nil
@@ -146,6 +150,7 @@ func TestClusterGracePeriodFollowsTheSlot(t *testing.T) {
 				var unavailable *lock.UnavailableError
 				return errors.As(err, &unavailable)
 			}, patience, time.Millisecond)
+
 			move(cluster, key, from)
 			newer := acquireAfterRecovery(t, pods[1], key, ttl)
 			require.Error(t, context.Cause(older.Context()), "the key was granted before the old lease ended")
@@ -163,6 +168,7 @@ func TestClusterSlotMigrationsCauseNoErrors(t *testing.T) {
 	pods := clusterPods(t, cluster, 3)
 	w := startLoad(t, ttl, keys, pods...)
 	w.awaitServed()
+
 	for i := range 12 {
 		for _, to := range cluster.Masters() {
 			if to != cluster.Owner(keys[i%len(keys)]) {
@@ -172,6 +178,7 @@ func TestClusterSlotMigrationsCauseNoErrors(t *testing.T) {
 		}
 		w.awaitServed()
 	}
+
 	w.end(nil)
 	for key, all := range w.leases {
 		for _, held := range all {
@@ -192,6 +199,7 @@ func TestClusterUnfinishedMigrationFailsAcquiresButKeepsLeases(t *testing.T) {
 	masters := cluster.Masters()
 	key := cluster.Key(masters[0], "k")
 	lease := acquire(t, pods[0], key, lock.Options{TTL: ttl})
+
 	finish := cluster.BeginMigration(key, masters[1])
 	watch := testkit.StartStopwatch()
 	_, err := pods[1].Acquire(t.Context(), key, lock.Options{Wait: patience})
@@ -199,10 +207,12 @@ func TestClusterUnfinishedMigrationFailsAcquiresButKeepsLeases(t *testing.T) {
 	require.Regexp(t, "TRYAGAIN|ASK ", err.Error()) // ASK on Redis 6.2
 	pause(ttl / 3)
 	require.NoError(t, lease.Context().Err())
+
 	waiter := acquireKeyLater(t.Context(), pods[1], key, lock.Options{Wait: patience})
 	finish()
 	pause(ttl)
 	require.NoError(t, lease.Context().Err())
+
 	release(t, lease)
 	next := requireGranted(t, waiter, soon)
 	require.Greater(t, next.Fence(), lease.Fence())
@@ -214,15 +224,18 @@ func TestClusterPauseDoesNotEndTheWaitForAMigration(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	cluster := redistest.StartCluster(t)
 	l := open(t, cluster.Client(), redislock.WithTimeout(2*time.Second)) // waits 2.8 s for a migration
 	from, to := cluster.Masters()[0], cluster.Masters()[1]
 	key := cluster.Key(from, "k")
 	release(t, acquire(t, l, key, lock.Options{}))
+
 	finish := cluster.BeginMigration(key, to)
 	waiter := acquireKeyLater(t.Context(), l, key, lock.Options{Wait: patience})
 	admin, redirected := from.Client(), regexp.MustCompile(`errorstat_(ASK|TRYAGAIN):count=([2-9]|\d\d)`) // at least twice
 	eventually(t, func() bool { return redirected.MatchString(admin.Info(t.Context(), "errorstats").Val()) })
+
 	suspendProcess(t, 3*time.Second)
 	finish()
 	release(t, requireGranted(t, waiter, soon))
@@ -241,11 +254,13 @@ func TestClusterSilentMasterAffectsOnlyItsKeys(t *testing.T) {
 		o.PoolSize = 4
 	}), redislock.WithObserver(seen.Observe), defaultTimeout)
 	peer := open(t, cluster.Client(), defaultTimeout)
+
 	silent, healthy := cluster.Masters()[0], cluster.Masters()[1]
 	theirs := acquire(t, peer, cluster.Key(silent, "theirs"), lock.Options{TTL: ttl})
 	held := acquire(t, l, cluster.Key(healthy, "held"), lock.Options{TTL: time.Second})
 	waiter := acquireKeyLater(t.Context(), l, theirs.Key(), lock.Options{TTL: ttl, Wait: time.Minute})
 	awaitKeyQueued(t, silent, theirs.Key(), 1)
+
 	proxies[silent.Addr()].BlackHole(true)
 	cut := time.Now()
 
@@ -265,6 +280,7 @@ func TestClusterSilentMasterAffectsOnlyItsKeys(t *testing.T) {
 			})
 		}
 	}
+
 	slowest, n := time.Duration(0), 0
 	for ; time.Since(cut) < 2*time.Second; n++ {
 		key := cluster.Key(healthy, fmt.Sprint("healthy", n, "-"))
@@ -274,15 +290,18 @@ func TestClusterSilentMasterAffectsOnlyItsKeys(t *testing.T) {
 	}
 	t.Logf("%d leases on another master, the slowest in %v", n, slowest)
 	require.Less(t, slowest, 500*time.Millisecond)
+
 	callers.Wait()
 	g := <-waiter
 	require.ErrorIs(t, g.err, lock.ErrUnavailable)
 	require.Less(t, g.at.Sub(cut), 4*time.Second)
 	require.NoError(t, held.Context().Err())
 	release(t, held)
+
 	failed := guardtest.Of[lock.BackendFailed](seen)
 	require.Len(t, failed, 1)
 	require.ErrorContains(t, failed[0].Err, silent.Addr())
+
 	proxies[silent.Addr()].BlackHole(false)
 	release(t, acquireAfterRecovery(t, l, keys[0], ttl))
 	release(t, theirs)
@@ -294,11 +313,13 @@ func TestClusterSilentMastersDoNotDelayAWaiterOnAnother(t *testing.T) {
 	proxies := proxiesOf(t, cluster.Addrs()...)
 	l := open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = proxies.dial }), defaultTimeout)
 	peer := open(t, cluster.Client(), defaultTimeout)
+
 	healthy := cluster.Masters()[0]
 	key := cluster.Key(healthy, "k")
 	theirs := acquire(t, peer, key, lock.Options{TTL: longTTL})
 	waiter := acquireKeyLater(t.Context(), l, key, lock.Options{TTL: longTTL, Wait: time.Minute})
 	awaitKeyQueued(t, healthy, key, 1)
+
 	for addr, proxy := range proxies {
 		if addr != healthy.Addr() {
 			proxy.BlackHole(true)
@@ -325,6 +346,7 @@ func TestClusterLockTakesTwoCommandsAndOneSlot(t *testing.T) {
 	t.Parallel()
 	cluster := redistest.StartCluster(t)
 	l, peer := open(t, cluster.Client()), open(t, cluster.Client())
+
 	monitors := make(map[*redistest.Server]*redistest.Monitor)
 	var keys []string
 	for _, master := range cluster.Masters() {
@@ -333,6 +355,7 @@ func TestClusterLockTakesTwoCommandsAndOneSlot(t *testing.T) {
 		keys = append(keys, key)
 		monitors[master] = master.Monitor(t)
 	}
+
 	const pairs = 5
 	for _, key := range keys {
 		for range pairs {
@@ -344,6 +367,7 @@ func TestClusterLockTakesTwoCommandsAndOneSlot(t *testing.T) {
 		require.Len(t, calls.Named("evalsha"), 2*pairs)
 		require.Empty(t, calls.Named("eval"))
 	}
+
 	// Repeat with a waiter and an interrupt, which create more Redis keys.
 	for _, key := range keys {
 		lease := acquire(t, peer, key, lock.Options{})
@@ -352,10 +376,12 @@ func TestClusterLockTakesTwoCommandsAndOneSlot(t *testing.T) {
 		found, err := l.Interrupt(t.Context(), key)
 		require.NoError(t, err)
 		require.True(t, found)
+
 		slot := cluster.Client().ClusterKeySlot(t.Context(), lockKey(key)).Val()
 		names, err := cluster.Owner(key).Client().ClusterGetKeysInSlot(t.Context(), int(slot), 100).Result()
 		require.NoError(t, err)
 		require.Len(t, names, 5, "lock, fence, queue, entries, interrupt: %v", names)
+
 		release(t, lease)
 		release(t, requireGranted(t, waiter, soon))
 	}
@@ -418,6 +444,7 @@ func TestClusterLockerUsesTheNewClientOption(t *testing.T) {
 			return client
 		}
 	}), redislock.WithPrefix("app:"))
+
 	release(t, acquire(t, l, "warm", lock.Options{}))
 	before := commands.Load()
 	release(t, acquire(t, l, "warm", lock.Options{}))

@@ -31,6 +31,7 @@ func TestCutConnectionsAreNotAnOutage(t *testing.T) {
 		b.proxy.CutAll()
 		return l
 	}
+
 	for i := range repeats(20) {
 		lease := acquire(t, afterCut(), "key", lock.Options{})
 		afterCut()
@@ -51,6 +52,7 @@ func TestCutConnectionsAreNotAnOutage(t *testing.T) {
 		require.NoError(t, afterCut().Reservations().Renew(ctx, "subject", r.ID, time.Minute))
 		require.NoError(t, afterCut().Reservations().Settle(ctx, "subject", r.ID, 1))
 	}
+
 	requireSpent(t, l.Reservations(), "subject", int64(repeats(20)), 0)
 	require.Empty(t, guardtest.Of[lock.BackendFailed](seen))
 }
@@ -75,6 +77,7 @@ func requireSilentBatchIsRepeated(t *testing.T, hooked func(int, func(*hookedCon
 		}
 	}), timeout, redislock.WithObserver(seen.Observe))
 	release(t, acquire(t, l, "warm", lock.Options{}))
+
 	armed.Store(true)
 	for armed.Load() && !t.Failed() { // until a batch has formed
 		acquireMany(t, l, 50)
@@ -95,14 +98,17 @@ func TestStaleConnectionsAreNotAnOutage(t *testing.T) {
 		conn, err := net.Dial("tcp", b.proxy.Addr())
 		return opaqueConn{conn}, err
 	}), redislock.WithObserver(seen.Observe))
+
 	b.proxy.Delay(5 * time.Millisecond)
 	acquireMany(t, l, 30) // opens all connections
 	held := acquire(t, l, "held", lock.Options{TTL: longTTL})
 	b.proxy.Delay(0)
+
 	b.proxy.CutAll()
 	for range 6 {
 		release(t, acquire(t, l, "key", lock.Options{}))
 	}
+
 	b.proxy.CutAll()
 	found, err := l.Interrupt(t.Context(), "other")
 	require.NoError(t, err)
@@ -127,6 +133,7 @@ func TestHangingNewConnectionsFailAcquiresButNotRenewals(t *testing.T) {
 				others.Delete(c)
 			}
 		}))
+
 		held := acquire(t, l, "held", lock.Options{TTL: ttl})
 		hang.Store(true)
 		for c := range others.Range {
@@ -135,6 +142,7 @@ func TestHangingNewConnectionsFailAcquiresButNotRenewals(t *testing.T) {
 		requireOutage(t, l)
 		requireAlive(t, held, 2*ttl)
 		requireOutageKnown(t, l)
+
 		hang.Store(false)
 		requireRecovered(t, l, "key")
 		release(t, held)
@@ -151,11 +159,13 @@ func TestBadConnectionOfAnotherCallDoesNotFailAWaiter(t *testing.T) {
 		}))
 		held := acquire(t, f.peer(), "key", lock.Options{TTL: longTTL})
 		pending := startWaiter(t.Context(), l, lock.Options{})
+
 		drop.Store(true)
 		release(t, acquire(t, l, "another", lock.Options{}))
 		require.False(t, drop.Load())
 		requireRecovered(t, l, "free")
 		require.Empty(t, pending, "the waiter returned early")
+
 		release(t, held)
 		release(t, requireGrantedNow(t, pending))
 	})
@@ -170,6 +180,7 @@ func TestSilentConnectionsAreReplaced(t *testing.T) {
 		time.Sleep(time.Second)
 		return l
 	}
+
 	runInBubble(t, "no call fails", func(t *testing.T, f *fake) {
 		l := start(t, f)
 		f.link.SilenceOpen()
@@ -178,12 +189,14 @@ func TestSilentConnectionsAreReplaced(t *testing.T) {
 		acquireMany(t, l, 50)
 		assertElapsed(t, 0, replaced, "another silent connection was used")
 	})
+
 	runInBubble(t, "the lease survives", func(t *testing.T, f *fake) {
 		lease := acquire(t, start(t, f), "key", lock.Options{TTL: 1500 * time.Millisecond})
 		f.link.SilenceOpen()
 		requireAlive(t, lease, 5*time.Second)
 		release(t, lease)
 	})
+
 	runInBubble(t, "the inbox subscribes again", func(t *testing.T, f *fake) {
 		l := start(t, f)
 		release(t, acquire(t, l, "key", lock.Options{Work: "work"}))
@@ -200,6 +213,7 @@ func TestLongTimeoutOutlastsAStall(t *testing.T) {
 		o.PoolSize, o.ReadTimeout = 1, 100*time.Millisecond
 		f.holdReplies()
 		l, ctx := open(t, newClient(t, o), redislock.WithTimeout(time.Minute)), t.Context()
+
 		check := func(_ any, err error) { assert.NoError(t, err) }
 		var calls sync.WaitGroup
 		for _, key := range []string{"a", "b"} { // one call of each pair waits for the connection
@@ -210,6 +224,7 @@ func TestLongTimeoutOutlastsAStall(t *testing.T) {
 			calls.Go(func() { check(l.Logs().Latest(ctx, runs.Owner{Key: key})) })
 			calls.Go(func() { check(l.Runs().Stream(key, "run").Read(ctx, 0, time.Millisecond)) })
 		}
+
 		time.Sleep(50 * time.Second)
 		f.heal()
 		calls.Wait()

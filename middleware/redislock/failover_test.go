@@ -73,10 +73,12 @@ func (ld *load) call(ctx context.Context, pod *redislock.Locker, key string) {
 			}
 			continue
 		}
+
 		held := &leaseLog{fence: lease.Fence(), start: time.Now()}
 		ld.mu.Lock()
 		ld.leases[key] = append(ld.leases[key], held)
 		ld.mu.Unlock()
+
 		work := rand.N(10 * time.Millisecond)
 		if rand.N(20) == 0 {
 			work = rand.N(2 * ld.ttl)
@@ -91,6 +93,7 @@ func (ld *load) call(ctx context.Context, pod *redislock.Locker, key string) {
 			}
 		}
 		timer.Stop()
+
 		ld.mu.Lock()
 		held.end, held.lost = time.Now(), lost
 		ld.mu.Unlock()
@@ -131,6 +134,7 @@ func (ld *load) end(allowOverlap func(older, newer *leaseLog) bool) {
 	ld.t.Helper()
 	ld.stop()
 	ld.all.Wait()
+
 	n := 0
 	for key, all := range ld.leases {
 		n += len(all)
@@ -142,6 +146,7 @@ func (ld *load) end(allowOverlap func(older, newer *leaseLog) bool) {
 				assert.ErrorIs(ld.t, held.released, lock.ErrUnavailable, key)
 			}
 		}
+
 		slices.SortStableFunc(all, func(a, b *leaseLog) int { return a.start.Compare(b.start) })
 		for i := range all[1:] {
 			a, b := all[i], all[i+1]
@@ -152,6 +157,7 @@ func (ld *load) end(allowOverlap func(older, newer *leaseLog) bool) {
 			}
 		}
 	}
+
 	ld.t.Logf("%d leases, %d times unavailable", n, len(ld.down))
 	require.NotZero(ld.t, n)
 }
@@ -176,14 +182,17 @@ func killUnderLoad(t *testing.T, ttl time.Duration, master *redistest.Server, k 
 	w.awaitServed()
 	held := acquire(t, pods[0], k.held, lock.Options{TTL: ttl})
 	requireReplicated(t, master)
+
 	killed := time.Now()
 	master.Kill()
 	k.replaced()
 	w.requireRecovered(k.free, time.Now(), pods...)
 	w.awaitServed()
+
 	master.Restart()
 	pause(ttl / 2)
 	w.awaitServed()
+
 	w.end(lostInFailover(killed))
 	require.NoError(t, held.Context().Err(), "a lease that was replicated outlives its master")
 	release(t, held)
@@ -286,6 +295,7 @@ func TestSentinelPlannedFailover(t *testing.T) {
 	pods := sentinelPods(t, sentinel, 3)
 	w := startLoad(t, ttl, []string{"a", "b", "c"}, pods...)
 	w.awaitServed()
+
 	old := sentinel.Master()
 	began := time.Now()
 	sentinel.Failover()
@@ -303,11 +313,13 @@ func TestSentinelFailoverThatLosesALockFencesTheOldHolder(t *testing.T) {
 	pods := sentinelPods(t, sentinel, 2)
 	old := sentinel.Master()
 	others := sentinel.Replicas()
+
 	others[0].Pause()
 	require.NoError(t, old.Client().ClientKillByFilter(t.Context(), "TYPE", "replica").Err())
 	older := acquireUnreplicated(t, old, others[1], func() lock.Lease {
 		return acquire(t, pods[0], "key", lock.Options{TTL: ttl})
 	})
+
 	others[0].Resume()
 	sentinel.AwaitMaster(old)
 	newer := acquireAfterRecovery(t, pods[1], "key", ttl)
@@ -341,6 +353,7 @@ func TestSentinelLockerLeavesAnIsolatedOldMaster(t *testing.T) {
 	newer := acquireAfterRecovery(t, open(t, sentinel.Client()), "key", ttl)
 	requireStale(t, older, newer)
 	require.Less(t, time.Since(switched), refreshInterval+ttl+time.Second)
+
 	pause(time.Until(switched.Add(refreshInterval + time.Second)))
 	release(t, acquireAfterRecovery(t, right, "other", ttl))
 	require.NotEmpty(t, next.Keys("*other*"))
@@ -352,6 +365,7 @@ func TestSentinelOutageDoesNotAffectLocking(t *testing.T) {
 	t.Parallel()
 	const ttl = time.Second
 	sentinel := redistest.StartSentinel(t)
+
 	for name, silence := range map[string]func(*redistest.Proxy){
 		"refused":    func(p *redistest.Proxy) { p.Refuse(true); p.CutAll() },
 		"black hole": func(p *redistest.Proxy) { p.BlackHole(true) },
@@ -362,6 +376,7 @@ func TestSentinelOutageDoesNotAffectLocking(t *testing.T) {
 			l := open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = proxies.dial }), redislock.WithObserver(seen.Observe), defaultTimeout)
 			acquireMany(t, l, 50) // opens connections
 			held := acquire(t, l, "held", lock.Options{TTL: ttl})
+
 			for _, p := range proxies {
 				silence(p)
 			}
@@ -369,6 +384,7 @@ func TestSentinelOutageDoesNotAffectLocking(t *testing.T) {
 				release(t, acquire(t, l, "key", lock.Options{TTL: ttl}))
 				pause(10 * time.Millisecond)
 			}
+
 			require.NoError(t, held.Context().Err())
 			release(t, held)
 			require.Empty(t, seen.All())
@@ -385,11 +401,13 @@ func TestSentinelGracePeriodSurvivesAFailover(t *testing.T) {
 	proxies := sentinelProxies(t, sentinel)
 	cutOff := open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = proxies.dial }), defaultTimeout)
 	l := open(t, sentinel.Client(), defaultTimeout)
+
 	pause(ttl) // the replicas have been up for longer than the TTL
 	older := acquire(t, cutOff, "key", lock.Options{TTL: ttl})
 	release(t, acquire(t, l, "other", lock.Options{TTL: ttl}))
 	old := sentinel.Master()
 	requireReplicated(t, old)
+
 	proxies.blackHole(true) // the cut-off holder still keeps its lease until the TTL ends
 	old.Restart()
 	_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: ttl, Wait: 100 * time.Millisecond})
@@ -397,9 +415,11 @@ func TestSentinelGracePeriodSurvivesAFailover(t *testing.T) {
 	for _, r := range sentinel.Replicas() { // the replicas discard the data that the master has lost
 		require.Eventually(t, func() bool { return r.Client().Exists(t.Context(), lockKey("key")).Val() == 0 }, patience, time.Millisecond)
 	}
+
 	sentinel.Failover()
 	sentinel.AwaitMaster(old)
 	require.NoError(t, older.Context().Err(), "the failover was too slow for this test to be meaningful")
+
 	newer := acquireAfterRecovery(t, l, "key", ttl)
 	require.ErrorIs(t, context.Cause(older.Context()), lock.ErrExpired, "the key was granted before the old lease ended")
 	release(t, newer)
@@ -410,6 +430,7 @@ func TestClosedFailoverClientIsNamedInTheError(t *testing.T) {
 	t.Parallel()
 	sentinel := redistest.StartSentinel(t)
 	client := sentinel.Client()
+
 	// From go-redis 9.23 on, the dialer of a closed client fails like this one.
 	var closed atomic.Bool
 	dial := client.Options().Dialer
@@ -421,6 +442,7 @@ func TestClosedFailoverClientIsNamedInTheError(t *testing.T) {
 	}
 	l := open(t, client, defaultTimeout)
 	release(t, acquire(t, l, "key", lock.Options{}))
+
 	closed.Store(true)
 	require.NoError(t, client.Close())
 	require.NoError(t, sentinel.Master().Client().ClientKillByFilter(t.Context(), "TYPE", "normal").Err())

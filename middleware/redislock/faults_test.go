@@ -70,6 +70,7 @@ func configure(t testing.TB, client *redis.Client, line string) {
 	case "replicaof":
 		args = nil
 	}
+
 	for _, w := range words {
 		args = append(args, w)
 	}

@@ -23,6 +23,7 @@ func TestOneSubscriptionPerProcess(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	a, b := open(t, server.Client()), open(t, server.Client())
+
 	var all sync.WaitGroup
 	var leases []lock.Lease
 	for i := range 50 {
@@ -35,10 +36,12 @@ func TestOneSubscriptionPerProcess(t *testing.T) {
 			}
 		})
 	}
+
 	require.Eventually(t, func() bool { return len(server.Keys("*:queue")) == 50 }, patience, time.Millisecond)
 	subscribed, err := server.Client().Do(t.Context(), "client", "list", "type", "pubsub").Text()
 	require.NoError(t, err)
 	require.Len(t, splitLines(subscribed), 1, subscribed)
+
 	for _, lease := range leases {
 		release(t, lease)
 	}
@@ -57,6 +60,7 @@ func TestGrantedLeaseEndsBeforeItExpiresInRedis(t *testing.T) {
 				conn, err := f.link.Dial(ctx, "tcp", f.addr)
 				return messageConn{conn, onMessage}, err
 			}))
+
 			lease := acquire(t, f.peer(), "key", lock.Options{})
 			pending := startWaiter(t.Context(), waiter, lock.Options{TTL: ttl})
 			release(t, lease)
@@ -94,6 +98,7 @@ func TestHandoffSurvivesCutsAroundTheRelease(t *testing.T) {
 			for step := range 6 { // from before the release until after the grant
 				lease := acquire(t, holder, "key", lock.Options{TTL: longTTL})
 				pending := startWaiter(t.Context(), waiter, lock.Options{})
+
 				time.AfterFunc(time.Duration(step)*latency, func() { disrupt(f) })
 				time.Sleep(latency * 3 / 2)
 				release(t, lease)
@@ -111,6 +116,7 @@ func TestWaiterGetsAGrantThatRacesWithItsSubscription(t *testing.T) {
 			waiter := f.open() // has not subscribed yet
 			lease := acquire(t, holder, "key", lock.Options{TTL: longTTL})
 			pending := acquireLater(t.Context(), waiter, lock.Options{TTL: longTTL, Wait: time.Minute})
+
 			time.Sleep(time.Duration(step) * latency)
 			release(t, lease)
 			release(t, requireGrantedNow(t, pending))
@@ -163,6 +169,7 @@ func TestStaleOrMalformedGrantMessageIsIgnored(t *testing.T) {
 		pending := startWaiter(t.Context(), f.open(), lock.Options{})
 		token := f.queue()[0].Member.(string)
 		inbox := strings.Fields(f.admin.HGet(t.Context(), "reqlock:{key}:entries", token).Val())[2]
+
 		for _, message := range []string{
 			fmt.Sprint(token, " ", lease.Fence()), fmt.Sprint(token, " ", lease.Fence()-1), // too old
 			fmt.Sprint("stranger ", lease.Fence()+1e9), token, token + " x", "", // malformed, or for another token
@@ -171,6 +178,7 @@ func TestStaleOrMalformedGrantMessageIsIgnored(t *testing.T) {
 			settle()
 			require.Empty(t, pending, "the waiter accepted %q", message)
 		}
+
 		release(t, lease)
 		release(t, requireGrantedNow(t, pending))
 	})

@@ -58,11 +58,13 @@ func TestWaitersPollUnlessScriptsAreKnownToPublish(t *testing.T) {
 				store := bubble.NewStore(t, bubble.Single)
 				holder := openManaged(t, tt.server, store.NewLink().Options())
 				waiter := openManaged(t, tt.server, store.NewLink().Options(), redislock.WithObserver(seen.Observe))
+
 				for range 4 {
 					held, err := holder.Acquire(t.Context(), "key", lock.Options{})
 					require.NoError(t, err)
 					const hold = 1100 * time.Millisecond
 					time.AfterFunc(hold, func() { assert.NoError(t, held.Release(t.Context())) })
+
 					start := time.Now()
 					next, err := waiter.Acquire(t.Context(), "key", lock.Options{Wait: time.Minute})
 					require.NoError(t, err)
@@ -70,6 +72,7 @@ func TestWaitersPollUnlessScriptsAreKnownToPublish(t *testing.T) {
 					require.NoError(t, next.Release(t.Context()))
 					time.Sleep(10 * time.Second) // The inbox repeats a refused check after 15 seconds.
 				}
+
 				if tt.warning == "" {
 					require.Empty(t, guardtest.Of[lock.Degraded](&seen))
 				} else if warnings := guardtest.Of[lock.Degraded](&seen); assert.Len(t, warnings, 1) {
@@ -83,6 +86,7 @@ func TestWaitersPollUnlessScriptsAreKnownToPublish(t *testing.T) {
 func TestProcessesShareAPoolUnderTheRulesOfLua54(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
+
 	// The first process has the longer TTL, so its expiry decides the lifetime of the pool.
 	for _, ttl := range []time.Duration{time.Minute, lock.DefaultTTL} {
 		o := &redis.Options{Addr: server.Addr()}
@@ -100,10 +104,12 @@ func TestSubscriptionStaysIfScriptsCannotPublish(t *testing.T) {
 		store := bubble.NewStore(t, bubble.Single)
 		link := store.NewLink()
 		locks := openManaged(t, redistest.Serverless, link.Options(), redislock.WithObserver(new(guardtest.Events).Observe))
+
 		_, err := locks.Acquire(t.Context(), "key", lock.Options{Work: "work"})
 		require.NoError(t, err)
 		time.Sleep(time.Minute)
 		require.Len(t, store.Servers[0].PubSubChannels(""), 1)
+
 		link.Cut()
 		time.Sleep(time.Second)
 		require.Len(t, store.Servers[0].PubSubChannels(""), 1, "after a reconnect")
@@ -117,6 +123,7 @@ func TestInterruptIsImmediateIfScriptsCannotPublish(t *testing.T) {
 		peer := openManaged(t, redistest.Serverless, store.NewLink().Options(), quiet)
 		lease, err := holder.Acquire(t.Context(), "key", lock.Options{Work: "work"})
 		require.NoError(t, err)
+
 		held, err := peer.Interrupt(t.Context(), "key")
 		require.NoError(t, err)
 		require.True(t, held)

@@ -63,6 +63,7 @@ func withTransports(t *testing.T, names []string, test func(*testing.T, *rediste
 			t.Parallel()
 			config, tlsAddr, trust := tlsPort(t)
 			server := redistest.Start(t, append(config, "maxclients 20")...)
+
 			o := &redis.Options{Addr: server.Addr(), PoolSize: 20}
 			switch name {
 			case "TLS":
@@ -71,6 +72,7 @@ func withTransports(t *testing.T, names []string, test func(*testing.T, *rediste
 			case "tunnel":
 				o.Addr = startTunnel(t, tlsAddr, trust)
 			}
+
 			o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
 				conn, err := redis.NewDialer(o)(ctx, network, addr)
 				if socket, ok := conn.(syscall.Conn); ok {
@@ -78,6 +80,7 @@ func withTransports(t *testing.T, names []string, test func(*testing.T, *rediste
 				}
 				return distantConn{conn}, err
 			}
+
 			test(t, server, newClient(t, o))
 		})
 	}
@@ -175,6 +178,7 @@ func TestChatRecoversFromABurstAtMaxclients(t *testing.T) {
 			defer conn.Close()
 			require.NoError(t, conn.Ping(t.Context()).Err())
 		}
+
 		for name, open := range map[string]func(*testing.T, *redis.Client, *guardtest.Events) lock.Locker{
 			"redsynclock": openRedsync,
 			"redislock": func(t *testing.T, client *redis.Client, events *guardtest.Events) lock.Locker {
@@ -188,6 +192,7 @@ func TestChatRecoversFromABurstAtMaxclients(t *testing.T) {
 					time.Sleep(time.Duration(user) * 3 * time.Millisecond) // simultaneous calls would share a round trip
 					send(user)
 				})
+
 				eventually(t, func() bool {
 					users++
 					return send(users) == http.StatusOK
@@ -201,11 +206,13 @@ func TestOnlySpareConnectionsAreClosedAtMaxclients(t *testing.T) {
 	withAndWithoutTLS(t, func(t *testing.T, server *redistest.Server, client *redis.Client) {
 		var events guardtest.Events
 		l := open(t, client, redislock.WithObserver(events.Observe))
+
 		var needed []string
 		awaitClients := func(n int, pattern string) {
 			eventually(t, func() bool { return len(clientIDs(t, server, pattern)) == n })
 			needed = append(needed, clientIDs(t, server, pattern)...)
 		}
+
 		awaitClients(2, "cmd=ping") // for renewals and releases
 		acquire(t, l, "held", lock.Options{TTL: longTTL, Work: "work"})
 		awaitClients(1, " sub=1")
@@ -213,6 +220,7 @@ func TestOnlySpareConnectionsAreClosedAtMaxclients(t *testing.T) {
 			go func() { _, _ = l.Runs().Stream("held", "run").Read(t.Context(), 0, time.Minute) }()
 		}
 		awaitClients(2, "cmd=xread")
+
 		each(t, 4, func(i int) {
 			_, err := l.Acquire(t.Context(), fmt.Sprint(i), lock.Options{TTL: longTTL})
 			assert.NoError(t, err)
@@ -261,6 +269,7 @@ func TestRedsyncLocksAndStoresMakeRoomForEachOther(t *testing.T) {
 			})
 			return len(clientIDs(t, server, "")) >= 7 // the test has 1, and the stores keep 4
 		})
+
 		allowNoMoreClients(t, server)
 		eventually(t, func() bool {
 			_, err := set.Reservations.Reserve(t.Context(), "subject", reservationOf(1, manyTokens))

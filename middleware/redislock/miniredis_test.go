@@ -33,6 +33,7 @@ func Example_miniredis() {
 		return
 	}
 	defer server.Close()
+
 	rdb := redis.NewClient(&redis.Options{Addr: server.Addr()})
 	defer rdb.Close()
 	pod, _ := redislock.New(rdb)
@@ -43,6 +44,7 @@ func Example_miniredis() {
 	handler := guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, "done")
 	}))
+
 	post := func() {
 		r := httptest.NewRequest(http.MethodPost, "/messages", nil)
 		r.Header.Set("X-User-ID", "alice")
@@ -55,6 +57,7 @@ func Example_miniredis() {
 	fmt.Println(err)
 	_ = pod.Close() // the lease is not released
 	post()
+
 	server.SetTime(now.Add(lock.DefaultTTL))
 	post()
 	// Output:

@@ -52,6 +52,7 @@ func TestNewClientFunctionCanEnableTLS(t *testing.T) {
 	t.Parallel()
 	config, addr, trust := tlsPort(t)
 	startClusterOfOne(t, append(config, "tls-cluster yes")...)
+
 	for name, newClient := range map[string]func(*redis.Options) *redis.Client{
 		"in its argument": func(o *redis.Options) *redis.Client {
 			o.TLSConfig = trust
@@ -142,6 +143,7 @@ func TestNewClientFunctionsHooksSeeEachDialAndCommandOnce(t *testing.T) {
 		assert.Equal(t, seen["hello"].Load(), dials.Load())
 		assert.EqualValues(t, 2, seen["ping"].Load())
 	}, patience, 10*time.Millisecond)
+
 	for name, calls := range server.Commands("eval", "scan", "xread") {
 		assert.Equal(t, calls-before[name], seen[name].Load(), name)
 	}

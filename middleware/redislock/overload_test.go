@@ -33,6 +33,7 @@ func TestExhaustedPoolReportsOverloadInTime(t *testing.T) {
 	l := open(t, dialPool(t, b.proxy.Addr(), 1), defaultTimeout)
 	release(t, acquire(t, l, "warm", lock.Options{}))
 	b.proxy.Delay(100 * time.Millisecond)
+
 	var all sync.WaitGroup
 	var rejected atomic.Int32
 	for i := range callers {
@@ -51,6 +52,7 @@ func TestExhaustedPoolReportsOverloadInTime(t *testing.T) {
 		})
 	}
 	all.Wait()
+
 	require.Positive(t, rejected.Load())
 	require.Less(t, rejected.Load(), int32(callers))
 	require.Empty(t, b.Keys("*:tombstones"), "the rejected calls must have sent nothing")
@@ -60,6 +62,7 @@ func TestExhaustedPoolReportsOverloadInTime(t *testing.T) {
 func TestManyCancellationsDoNotAffectOtherCalls(t *testing.T) {
 	server := redistest.Start(t)
 	l, peer := open(t, dialPool(t, server.Addr(), 2)), open(t, server.Client())
+
 	var all sync.WaitGroup
 	for i := range 2000 {
 		all.Go(func() {
@@ -73,6 +76,7 @@ func TestManyCancellationsDoNotAffectOtherCalls(t *testing.T) {
 			if i%4 == 0 {
 				locker = peer
 			}
+
 			lease, err := locker.Acquire(ctx, fmt.Sprint("key", i%20), lock.Options{Wait: time.Duration(i%5) * 100 * time.Millisecond})
 			switch {
 			case err == nil:
@@ -84,6 +88,7 @@ func TestManyCancellationsDoNotAffectOtherCalls(t *testing.T) {
 			}
 		})
 	}
+
 	all.Wait()
 	require.Empty(t, server.Keys("*:lock"))
 }
@@ -95,6 +100,7 @@ func TestOutageFailsManyCallsWithinASecondOnASmallPool(t *testing.T) {
 			b := startBackend(t)
 			l := open(t, dialPool(t, b.proxy.Addr(), poolSize), defaultTimeout)
 			release(t, acquire(t, l, "warm", lock.Options{}))
+
 			b.proxy.BlackHole(true)
 			for range 2 { // before and after the outage is detected
 				var all sync.WaitGroup
@@ -108,11 +114,13 @@ func TestOutageFailsManyCallsWithinASecondOnASmallPool(t *testing.T) {
 				}
 				all.Wait()
 			}
+
 			b.proxy.BlackHole(false)
 			require.Eventually(t, func() bool {
 				lease, err := l.Acquire(t.Context(), "back", lock.Options{})
 				return err == nil && lease.Release(t.Context()) == nil
 			}, patience, time.Millisecond)
+
 			b.proxy.Delay(10 * time.Millisecond)
 			acquireMany(t, l, 40)
 		})
@@ -137,6 +145,7 @@ func TestCallWaitingForAConnectionDoesNotAffectOthers(t *testing.T) {
 	l := open(t, dialPool(t, b.proxy.Addr(), 1), defaultTimeout)
 	release(t, acquire(t, l, "warm", lock.Options{}))
 	b.proxy.Delay(100 * time.Millisecond)
+
 	var all sync.WaitGroup
 	for i := range 1500 { // sequential batches of 128 take more than two seconds
 		all.Go(func() {
@@ -146,6 +155,7 @@ func TestCallWaitingForAConnectionDoesNotAffectOthers(t *testing.T) {
 			}
 		})
 	}
+
 	ctx, cancel := context.WithCancelCause(t.Context())
 	time.AfterFunc(100*time.Millisecond, func() { cancel(errCancelled) })
 	_, err := l.Acquire(ctx, "key", lock.Options{Wait: patience})
@@ -159,6 +169,7 @@ func TestCallWaitingForAConnectionDoesNotAffectOthers(t *testing.T) {
 			}
 		})
 	}
+
 	for range 5 {
 		all.Go(func() {
 			watch := testkit.StartStopwatch()
@@ -180,6 +191,7 @@ func TestReleasesDoNotStarveRenewals(t *testing.T) {
 	for i := range leases {
 		leases[i] = acquire(t, l, fmt.Sprint("key", i), lock.Options{TTL: longTTL})
 	}
+
 	b.proxy.Delay(100 * time.Millisecond)
 	var all sync.WaitGroup
 	for _, lease := range leases { // six sequential batches take longer than the TTL
@@ -211,6 +223,7 @@ func TestStoresReportOverloadIfThePoolIsExhausted(t *testing.T) {
 	_, err := recordStore.Get(t.Context(), record)
 	require.NoError(t, err)
 	proxy.Delay(100 * time.Millisecond)
+
 	for name, call := range map[string]func() error{
 		"reserve": reservationCalls(t, s, "", "", "")["reserve"],
 		"get":     recordCalls(t, recordStore)["get"],
@@ -219,6 +232,7 @@ func TestStoresReportOverloadIfThePoolIsExhausted(t *testing.T) {
 		for range cap(errs) {
 			go func() { errs <- call() }()
 		}
+
 		rejected := 0
 		for range cap(errs) {
 			if err := receive(t, errs); err != nil {
@@ -252,6 +266,7 @@ func TestOutageCausesNoDialStorm(t *testing.T) {
 			outage.begin(t, b)
 			requireOutage(t, l)
 			dials.Store(0)
+
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
 			var served, denied atomic.Int32
@@ -272,6 +287,7 @@ func TestOutageCausesNoDialStorm(t *testing.T) {
 					}
 				})
 			}
+
 			pause(2 * time.Second)
 			require.Greater(t, denied.Load(), int32(1000))
 			require.Less(t, dials.Load(), int32(100), "in two seconds of probes")
@@ -294,6 +310,7 @@ func TestManyStoreCallsAreNotAnOutage(t *testing.T) {
 	for i := range 100 {
 		write(t, l.Records(), id(i), strings.Repeat("x", 1000))
 	}
+
 	var all sync.WaitGroup
 	for i := range 5000 {
 		all.Go(func() {
@@ -314,6 +331,7 @@ func TestManyStoreCallsAreNotAnOutage(t *testing.T) {
 		})
 	}
 	all.Wait()
+
 	require.Empty(t, guardtest.Of[lock.BackendFailed](seen))
 	for i := range 100 {
 		requireSpent(t, s, fmt.Sprint("subject", i), 20, 0)

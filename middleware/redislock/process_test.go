@@ -135,10 +135,12 @@ func TestHolderSuspendedWithinItsTTLKeepsTheLease(t *testing.T) {
 	p := startPod(t, server, ttl)
 	responded := p.request("key", ttl+ttl/3) // outlasts the lease unless it is renewed
 	p.WaitFor("start ")
+
 	p.Pause()
 	require.Eventually(t, func() bool {
 		return server.Client().PTTL(t.Context(), lockKey("key")).Val() < ttl/2
 	}, patience, time.Millisecond)
+
 	p.Resume()
 	_, store := parseFence(t, p.WaitFor("end "))
 	require.Equal(t, "accepted", store)
@@ -157,8 +159,10 @@ func TestShortWaitOfAThrottledProcessIsUnavailableNotBusy(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	b := startBackend(t)
 	l := openWarm(t, b, defaultTimeout)
+
 	blackHole.begin(t, b)
 	requireShortWaitsAreUnavailable(t, l, func() {
 		for range 20 {
@@ -174,6 +178,7 @@ func TestOneSilentConnectionOfAPausedProcessIsNotOverload(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	hooked := func(poolSize int, onWrite func(*hookedConn, string)) *redis.Client {
 		return dialHooked(t, redistest.Start(t).Addr(), poolSize, onWrite)
 	}
@@ -190,6 +195,7 @@ func TestOutageIsNotOverloadAfterALastReplyAndAPause(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	b := startBackend(t)
 	silenced := make(chan struct{}, 1)
 	l := open(t, dialHooked(t, b.proxy.Addr(), 4, func(c *hookedConn, sent string) {
@@ -199,10 +205,12 @@ func TestOutageIsNotOverloadAfterALastReplyAndAPause(t *testing.T) {
 		}
 	}), redislock.WithTimeout(2*time.Second))
 	release(t, acquire(t, l, "warm", lock.Options{}))
+
 	pending := acquireLater(t.Context(), l, lock.Options{})
 	receive(t, silenced)
 	_, err := l.Interrupt(t.Context(), "other")
 	require.NoError(t, err)
+
 	b.proxy.BlackHole(true)
 	suspendProcess(t, 500*time.Millisecond)
 

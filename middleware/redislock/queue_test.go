@@ -23,11 +23,13 @@ func TestReleaseGrantsTheLockToAWaiterInAnotherProcess(t *testing.T) {
 	a, b := open(t, server.Client()), open(t, server.Client())
 	lease := acquire(t, a, "key", lock.Options{TTL: longTTL})
 	pending := enqueue(t.Context(), t, server, b, 0, lock.Options{TTL: longTTL})
+
 	monitor := server.Monitor(t)
 	release(t, lease)
 	next := requireGranted(t, pending, soon)
 	require.Greater(t, next.Fence(), lease.Fence())
 	release(t, next)
+
 	calls := monitor.Stop()
 	require.Len(t, calls.TopLevel().Named("eval", "evalsha"), 2, "two releases")
 	require.Len(t, calls.InScripts().Named("publish"), 1)
@@ -43,15 +45,18 @@ func TestWaitersAreServedInArrivalOrderAcrossProcesses(t *testing.T) {
 		lockers = append(lockers, open(t, server.Client(), redislock.WithHandoff(1)))
 	}
 	first := acquire(t, lockers[0], "key", lock.Options{TTL: longTTL})
+
 	n := testkit.Size(50, 300)
 	var mu sync.Mutex
 	var served []int
 	var all sync.WaitGroup
+
 	// Redis computes an arrival time from the age that a command reports, so the
 	// order is only defined for arrivals further apart than a command's latency.
 	const apart = time.Minute
 	start := time.Now().Add(-time.Duration(n) * apart)
 	callers := map[*redislock.Locker]int{lockers[0]: 1}
+
 	for i := range n {
 		l := lockers[(i*i+i/7)%len(lockers)]
 		since := start.Add(time.Duration(i) * apart)
@@ -65,11 +70,13 @@ func TestWaitersAreServedInArrivalOrderAcrossProcesses(t *testing.T) {
 			mu.Unlock()
 			assert.NoError(t, lease.Release(t.Context()))
 		})
+
 		if callers[l]++; callers[l] == 1 {
 			awaitQueue(t, server, len(callers)-1)
 		}
 		awaitAhead(t, l, callers[l])
 	}
+
 	release(t, first)
 	all.Wait()
 	for i := range served {
@@ -84,16 +91,19 @@ func TestTryNeitherOvertakesNorQueues(t *testing.T) {
 	server := redistest.Start(t)
 	a, b, c := open(t, server.Client()), open(t, server.Client()), open(t, server.Client())
 	lease := acquire(t, a, "key", lock.Options{TTL: longTTL})
+
 	for range repeats(20) {
 		pending := enqueue(t.Context(), t, server, b, 0, lock.Options{TTL: longTTL})
 		_, err := c.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
 		require.ErrorIs(t, err, lock.ErrBusy)
 		require.Equal(t, 1, waiting(t, server))
+
 		// Delete the lock directly. The next try finds it free, but must not overtake the
 		// waiter.
 		require.NoError(t, server.Client().Del(t.Context(), lockKey("key")).Err())
 		_, err = c.Acquire(t.Context(), "key", lock.Options{TTL: longTTL})
 		require.ErrorIs(t, err, lock.ErrBusy)
+
 		next := requireGranted(t, pending, soon)
 		_ = lease.Release(t.Context())
 		require.NoError(t, context.Cause(next.Context()))
@@ -113,11 +123,13 @@ func TestMaxQueueAppliesAcrossProcesses(t *testing.T) {
 		for range 3 {
 			waiters = append(waiters, startWaiter(t.Context(), f.open(), o))
 		}
+
 		start := time.Now()
 		_, err := f.open().Acquire(t.Context(), "key", o)
 		require.Equal(t, &lock.BusyError{Err: lock.ErrQueueFull, Ahead: 4}, err)
 		assertElapsed(t, 0, start)
 		require.Len(t, f.queue(), 3)
+
 		time.Sleep(o.TTL) // the waiters repeat their acquires, and must not get ErrQueueFull
 		for _, pending := range waiters {
 			release(t, lease)
@@ -151,6 +163,7 @@ func TestLocalHandoffsNeedNoCommands(t *testing.T) {
 			}
 			time.Sleep(25 * time.Millisecond) // the first lease is held too long for a local hand-off
 			f.takeCalls()
+
 			holders := []int{1} // for each grant; the holders of one grant have consecutive fences
 			for _, pending := range waiters {
 				release(t, lease)
@@ -164,6 +177,7 @@ func TestLocalHandoffsNeedNoCommands(t *testing.T) {
 			}
 			release(t, lease)
 			require.Equal(t, want, holders)
+
 			calls := f.takeCalls()
 			require.Len(t, calls.Named("eval", "evalsha"), len(holders), "one command per grant")
 			require.Empty(t, calls.Named("publish", "subscribe"))
@@ -208,13 +222,16 @@ func TestInterruptDoesNotAffectTheNextLocalHolder(t *testing.T) {
 			require.NoError(t, err)
 			require.True(t, found)
 		}
+
 		lease := acquire(t, l, "key", o)
 		pending := startWaiter(t.Context(), l, o)
+
 		interrupt()
 		release(t, lease)
 		next := requireGrantedNow(t, pending)
 		require.Equal(t, lease.Fence()+1, next.Fence(), "the hand-off must be local")
 		requireAlive(t, next, o.TTL)
+
 		interrupt()
 		require.ErrorIs(t, awaitEnd(t, next), lock.ErrInterrupted)
 	})
@@ -230,10 +247,12 @@ func TestLocalHandoffsDoNotStarveOtherProcesses(t *testing.T) {
 			locks[i] = f.open(redislock.WithHandoff(maxHolders))
 		}
 		first := acquire(t, locks[0], "key", lock.Options{TTL: longTTL})
+
 		var held sync.Mutex
 		var served []int // arrival index of each holder
 		handoffs, newest := 0, first.Fence()
 		var all sync.WaitGroup
+
 		for i := range callers {
 			l := locks[(i*i+i/7)%processes]
 			all.Go(func() {
@@ -252,6 +271,7 @@ func TestLocalHandoffsDoNotStarveOtherProcesses(t *testing.T) {
 			})
 			time.Sleep(5 * time.Millisecond)
 		}
+
 		release(t, first)
 		all.Wait()
 		require.Len(t, served, callers)

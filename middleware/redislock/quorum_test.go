@@ -33,6 +33,7 @@ func TestQuorumAcquireSurvivesMastersThatDieBetweenItsPhases(t *testing.T) {
 			}))
 			return client
 		})
+
 		release(t, acquire(t, l, "key", lock.Options{Wait: patience}))
 	})
 }
@@ -47,10 +48,12 @@ func TestQuorumIsUnavailableWithoutAMajority(t *testing.T) {
 			onServers(t, 3, func(t *testing.T, q fakes) {
 				l := q.open()
 				held := acquire(t, l, "held", lock.Options{TTL: 2 * time.Second})
+
 				q.majority().each(begin)
 				err := requireAcquireFails(t, l, "key", lock.Options{Wait: patience})
 				require.Regexp(t, "1 of 3 servers answer: redis at "+q[0].addr+".+; redis at "+q[1].addr, err)
 				require.ErrorIs(t, awaitEnd(t, held), lock.ErrExpired)
+
 				q.each((*fake).heal)
 				requireRecovered(t, l, "key")
 			})
@@ -76,12 +79,14 @@ func TestQuorumSilentMinorityDelaysNoCall(t *testing.T) {
 		short := acquire(t, l, "short", lock.Options{TTL: 300 * time.Millisecond})
 		q[0].silence()
 		q[3].silence()
+
 		for range 8 {
 			start := time.Now()
 			lease := acquire(t, l, "key", lock.Options{})
 			assertElapsed(t, 0, start)
 			waiter := startWaiter(t.Context(), other, lock.Options{})
 			time.Sleep(200 * time.Millisecond)
+
 			start = time.Now()
 			release(t, lease)
 			assertElapsed(t, 0, start)
@@ -99,12 +104,14 @@ func TestQuorumLeaseSurvivesARollingRestart(t *testing.T) {
 		q[0].delay(20 * time.Millisecond)
 		q[1].delay(20 * time.Millisecond)
 		held := acquire(t, l, "key", lock.Options{TTL: ttl})
+
 		for i, f := range q {
 			f.restart()
 			time.Sleep(ttl) // one renewal finds the lock missing, and the next restores it
 			require.True(t, f.locked("key"), "server %d", i)
 			require.Equal(t, fmt.Sprint(held.Fence()+63), f.admin.Get(t.Context(), "reqlock:{key}:fence").Val(), "the last fence of the block")
 		}
+
 		_, err := peer.Acquire(t.Context(), "key", lock.Options{TTL: ttl, Wait: ttl})
 		require.ErrorIs(t, err, lock.ErrBusy)
 		release(t, held)
@@ -137,13 +144,16 @@ func TestQuorumFencesRiseAcrossMajorities(t *testing.T) {
 	onServers(t, 5, func(t *testing.T, q fakes) {
 		last := uint64(time.Now().Add(time.Hour).UnixMicro())
 		require.NoError(t, q[0].admin.Set(t.Context(), "reqlock:{key}:fence", last, time.Hour).Err())
+
 		for round, dead := range [][2]int{{3, 4}, {0, 1}, {2, 3}, {0, 4}, {1, 2}} {
 			l := q.open()
 			q[dead[0]].disconnect()
 			q[dead[1]].disconnect()
+
 			lease := acquire(t, l, "key", lock.Options{})
 			require.Greater(t, lease.Fence(), last, "round %d", round)
 			last = lease.Fence() + 63 // local hand-offs can use the whole block
+
 			release(t, lease)
 			require.NoError(t, l.Close())
 			q.each((*fake).heal)
@@ -159,10 +169,12 @@ func TestQuorumDataLossFencesTheOldHolder(t *testing.T) {
 		const ttl = 3 * time.Second
 		older := acquire(t, q.open(), "key", lock.Options{TTL: ttl})
 		settle()
+
 		q.majority().each((*fake).restart)
 		restarted := time.Now()
 		newer := acquire(t, q.peer(), "key", lock.Options{TTL: ttl})
 		require.Greater(t, newer.Fence(), older.Fence())
+
 		require.ErrorIs(t, awaitEnd(t, older), lock.ErrStolen)
 		require.Less(t, time.Since(restarted), ttl/3+time.Millisecond)
 		require.ErrorIs(t, older.Release(t.Context()), lock.ErrStolen)
@@ -207,9 +219,11 @@ func TestQuorumGracePeriodIsUnavailableNotBusy(t *testing.T) {
 				l := q.open()
 				q.majority().each((*fake).restart)
 				q[n-1].delay(10 * time.Millisecond) // the refusals of the others end each attempt
+
 				for _, wait := range []time.Duration{0, time.Second} {
 					requireGraceLeft(t, l, lock.Options{TTL: outageTTL, Wait: wait}, outageTTL)
 				}
+
 				release(t, acquire(t, l, "free", lock.Options{TTL: outageTTL, Wait: patience}))
 			})
 		})

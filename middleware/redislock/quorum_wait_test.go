@@ -37,6 +37,7 @@ func TestQuorumReleaseWakesTheOldestRemainingWaiter(t *testing.T) {
 			releaseAt := time.Now().Add(time.Millisecond)
 			first := startWaiter(cancelAfter(t, time.Millisecond+time.Duration(step)*latency), b, lock.Options{})
 			second := startWaiter(t.Context(), c, lock.Options{})
+
 			time.Sleep(time.Until(releaseAt))
 			release(t, lease)
 			releaseUnlessCancelled(t, <-first, errCancelled)
@@ -52,6 +53,7 @@ func TestQuorumCollidingTriesDoNotStrandAWaiter(t *testing.T) {
 	onServers(t, 3, func(t *testing.T, q fakes) {
 		waiter := q.peer()
 		release(t, acquire(t, waiter, "key", lock.Options{}))
+
 		var tries []<-chan grant
 		var pods []*redislock.Locker
 		for _, near := range q { // each process reaches one member first
@@ -65,11 +67,13 @@ func TestQuorumCollidingTriesDoNotStrandAWaiter(t *testing.T) {
 				return client
 			}))
 		}
+
 		for _, pod := range pods {
 			tries = append(tries, acquireLater(t.Context(), pod, lock.Options{TTL: longTTL}))
 		}
 		settle()
 		pending := startWaiter(t.Context(), waiter, lock.Options{})
+
 		for _, try := range tries {
 			require.ErrorIs(t, (<-try).err, lock.ErrBusy)
 		}
@@ -108,6 +112,7 @@ func TestQuorumContendersProgressWithABareMajority(t *testing.T) {
 			onServers(t, 5, func(t *testing.T, q fakes) {
 				pods := []*redislock.Locker{q.open(), q.open(), q.open()}
 				q[:2].each(begin)
+
 				start := time.Now()
 				each(t, len(pods), func(i int) {
 					for range 5 {
@@ -140,15 +145,18 @@ func TestQuorumRollBackOfACancelledWaiterWakesTheNext(t *testing.T) {
 			}))
 			return client
 		})
+
 		lease := acquire(t, q.peer(), "key", lock.Options{TTL: longTTL})
 		ctx, cancel := context.WithCancel(t.Context())
 		first := startWaiter(ctx, l, lock.Options{})
 		waiterToken.Store(q[0].queue()[0].Member)
 		second := startWaiter(t.Context(), q.peer(), lock.Options{})
+
 		q.each(func(f *fake) { f.link.Delay(latency, 20*time.Millisecond) })
 		release(t, lease)
 		time.Sleep(30 * time.Millisecond) // the wake-up message has arrived
 		require.True(t, q[0].locked("key"))
+
 		cancel()
 		require.ErrorIs(t, (<-first).err, context.Canceled)
 		release(t, requireGranted(t, second, 200*time.Millisecond))

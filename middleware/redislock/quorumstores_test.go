@@ -82,26 +82,32 @@ func (m *members) copies() (n int) {
 func TestQuorumRecordsNeedAMajority(t *testing.T) {
 	t.Parallel()
 	m := startMembers(t)
+
 	m.reachOnly(2, 3, 4)
 	eventually(t, m.claims(1))
+
 	m.reachOnly(0, 1, 2)
 	eventually(t, func() bool {
 		r, err := m.Claim(t.Context(), record, records.Claim{Fence: 2, Data: "other", Keep: time.Minute})
 		return err == nil && r != nil && r.Fence == 1
 	})
+
 	m.reachOnly(0, 1, 2, 3, 4)
 	eventually(t, m.writes(1, "data"))
+
 	m.reachOnly(0, 1)
 	eventually(t, func() bool {
 		_, err := m.Get(t.Context(), record)
 		return errors.Is(err, lock.ErrUnavailable)
 	})
+
 	_, err := m.Claim(t.Context(), record, records.Claim{Fence: 3, Keep: time.Minute})
 	require.ErrorIs(t, err, lock.ErrUnavailable)
 	written, err := m.Write(t.Context(), record, 1, "data", time.Minute)
 	require.ErrorIs(t, err, lock.ErrUnavailable)
 	require.False(t, written)
 	require.ErrorIs(t, m.Drop(t.Context(), record, 1), lock.ErrUnavailable)
+
 	m.reachOnly(0, 1, 2)
 	eventually(t, m.finds("data"))
 }
@@ -111,6 +117,7 @@ func TestQuorumRecordSurvivesTheLossOfTwoMembers(t *testing.T) {
 	t.Parallel()
 	m := startMembers(t)
 	eventually(t, func() bool { return m.writes(1, "data")() && m.copies() == 5 })
+
 	for _, s := range m.servers[:2] {
 		require.NoError(t, s.Client().FlushAll(t.Context()).Err())
 	}
@@ -118,6 +125,7 @@ func TestQuorumRecordSurvivesTheLossOfTwoMembers(t *testing.T) {
 		m.reachOnly(reached...)
 		eventually(t, m.finds("data"))
 	}
+
 	m.reachOnly(0, 1, 2, 3, 4)
 	eventually(t, func() bool { return m.writes(1, "data")() && m.copies() == 5 }) // a repeated write restores all copies
 }
@@ -125,11 +133,13 @@ func TestQuorumRecordSurvivesTheLossOfTwoMembers(t *testing.T) {
 func TestQuorumAbandonedMinorityClaimDoesNotBlockTheNextHolder(t *testing.T) {
 	t.Parallel()
 	m := startMembers(t)
+
 	m.reachOnly(0, 1)
 	eventually(t, func() bool {
 		_, err := m.Claim(t.Context(), record, records.Claim{Fence: 1, Data: "claim", Keep: time.Minute})
 		return errors.Is(err, lock.ErrUnavailable) && m.copies() == 2
 	})
+
 	m.reachOnly(0, 1, 2, 3, 4)
 	next := uint64(1)
 	eventually(t, func() bool { next++; return m.claims(next)() })
@@ -163,18 +173,22 @@ func TestQuorumStaleHolderCannotOverwriteItsSuccessor(t *testing.T) {
 			return err == nil && r == nil
 		}
 	}
+
 	eventually(t, func() bool { return over(stale, 1)() && m.copies() == 5 })
 	m.reachOnly(1, 2, 3, 4)
 	eventually(t, over(m, 2))
+
 	written, err := stale.Write(ctx, record, 1, "stale", time.Minute)
 	require.NoError(t, err)
 	require.False(t, written)
+
 	eventually(t, m.writes(2, "successor"))
 	for range 200 {
 		r, err := stale.Get(ctx, record)
 		require.NoError(t, err)
 		require.Equal(t, &records.Record{Data: "successor"}, r)
 	}
+
 	r, err := stale.Claim(ctx, record, records.Claim{Fence: 3, Data: "claim", Keep: time.Minute, Over: true})
 	require.NoError(t, err)
 	require.Equal(t, &records.Record{Data: "successor"}, r)
@@ -186,6 +200,7 @@ func TestQuorumClaimTakesOverAfterItsRefusal(t *testing.T) {
 	m := startMembers(t)
 	m.reachOnly(0, 1, 2)
 	eventually(t, m.claims(1))
+
 	m.reachOnly(0, 1, 3, 4)
 	claim := records.Claim{Fence: 1, Data: "claim", Keep: time.Minute}
 	eventually(t, func() bool {
@@ -193,6 +208,7 @@ func TestQuorumClaimTakesOverAfterItsRefusal(t *testing.T) {
 		r, err := m.Claim(t.Context(), record, claim)
 		return err == nil && r != nil && m.copies() == 5
 	})
+
 	claim.Over = true
 	r, err := m.Claim(t.Context(), record, claim)
 	require.NoError(t, err)
@@ -221,12 +237,15 @@ func TestQuorumClaimIgnoresAStrayClaimOnAFastMember(t *testing.T) {
 	proxies, addrs := quorumProxies(t, servers)
 	s := openQuorum(t, addrs, defaultTimeout).Records()
 	write(t, s, records.ID{Key: "warm", Name: "name"}, "data")
+
 	proxies[2].Delay(50 * time.Millisecond) // longer than the wait for members that cannot change the result
 	stray := servers[0].Client().Set(t.Context(), "reqlock:{key}:replay:name", "c1 stray", time.Minute)
 	require.NoError(t, stray.Err())
+
 	found, err := s.Claim(t.Context(), record, records.Claim{Fence: 2, Data: "claim", Keep: time.Minute})
 	require.NoError(t, err)
 	require.Nil(t, found)
+
 	written, err := s.Write(t.Context(), record, 2, "data", time.Minute)
 	require.NoError(t, err)
 	require.True(t, written)
@@ -238,11 +257,13 @@ func TestQuorumMemberOutageAffectsOnlyItsSubjects(t *testing.T) {
 	servers := redistest.StartMasters(t, 3)
 	proxies, addrs := quorumProxies(t, servers)
 	s := openQuorum(t, addrs, defaultTimeout).Reservations()
+
 	const many = 60
 	subject := func(i int) string { return fmt.Sprint("subject", i) }
 	for i := range many {
 		reserve(t, s, subject(i), reservationOf(10, manyTokens))
 	}
+
 	memberOf := make(map[string]int)
 	for i, server := range servers {
 		keys := server.Keys("*:quota")
@@ -252,6 +273,7 @@ func TestQuorumMemberOutageAffectsOnlyItsSubjects(t *testing.T) {
 		}
 	}
 	require.Len(t, memberOf, many)
+
 	proxies[0].Refuse(true)
 	proxies[0].CutAll()
 	for i := range many {
@@ -263,6 +285,7 @@ func TestQuorumMemberOutageAffectsOnlyItsSubjects(t *testing.T) {
 			require.NoError(t, err)
 		}
 	}
+
 	proxies[0].Refuse(false)
 	eventually(t, func() bool {
 		for i := range many {

@@ -85,12 +85,14 @@ func requireCancelledCallsReturnTheCause(t *testing.T, f *fake, n int, call func
 	t.Helper()
 	f.silence()
 	defer f.heal()
+
 	ctx := cancelAfter(t, 10*time.Millisecond)
 	errs := make(chan error, n)
 	for i := range n {
 		go func() { errs <- call(ctx, i) }()
 		settle()
 	}
+
 	sent := 0
 	for range n {
 		err := <-errs
@@ -109,6 +111,7 @@ func TestRecordCallsTakeOneCommandAndKeysExpire(t *testing.T) {
 	server := redistest.Start(t)
 	s := open(t, server.Client()).Records()
 	ctx := t.Context()
+
 	all := func(id records.ID) {
 		_, err := s.Claim(ctx, id, records.Claim{Fence: 1, Keep: time.Minute})
 		require.NoError(t, err)
@@ -117,6 +120,7 @@ func TestRecordCallsTakeOneCommandAndKeysExpire(t *testing.T) {
 		_, err = s.Get(ctx, id)
 		require.NoError(t, err)
 	}
+
 	all(record) // scripts are loaded
 	m := server.Monitor(t)
 	all(records.ID{Key: "other", Name: "name"})
@@ -124,6 +128,7 @@ func TestRecordCallsTakeOneCommandAndKeysExpire(t *testing.T) {
 	require.Len(t, calls.Named("evalsha"), 3)
 	require.Len(t, calls.Named("get"), 1)
 	require.Len(t, calls, 4)
+
 	require.NoError(t, server.Client().ScriptFlush(ctx).Err())
 	all(records.ID{Key: "another", Name: "name"})
 	keys := server.Keys("*")
@@ -138,8 +143,10 @@ func TestRecordCallsFailFastDuringAnOutageAndRecover(t *testing.T) {
 		runInBubble(t, name, func(t *testing.T, f *fake) {
 			s := f.open().Records()
 			write(t, s, record, "data")
+
 			begin(f)
 			requireFailFast(t, recordCalls(t, s))
+
 			f.link.Cut()
 			f.heal()
 			time.Sleep(time.Second)
@@ -171,15 +178,18 @@ func TestClaimsAreDroppedAfterAnOutage(t *testing.T) {
 		s := q.open().Records()
 		write(t, s, records.ID{Key: "key", Name: "warm"}, "data")
 		_, _ = s.Claim(t.Context(), records.ID{Key: "key", Name: "warm"}, records.Claim{Fence: 1, Keep: time.Hour})
+
 		q.each((*fake).holdReplies)
 		_, err := s.Claim(t.Context(), record, records.Claim{Fence: 7, Keep: time.Hour})
 		require.ErrorIs(t, err, lock.ErrUnavailable)
 		require.ErrorIs(t, s.Drop(t.Context(), record, 7), lock.ErrUnavailable)
+
 		q.each((*fake).heal)
 		time.Sleep(2 * time.Second)
 		for _, f := range q {
 			require.Regexp(t, "^d7 ", f.admin.Get(t.Context(), "reqlock:{key}:replay:name").Val())
 		}
+
 		found, err := s.Claim(t.Context(), record, records.Claim{Fence: 8, Keep: time.Hour})
 		require.NoError(t, err)
 		require.Nil(t, found)
@@ -190,14 +200,17 @@ func TestDelayedClaimAfterItsDropHasNoEffect(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *fake) {
 		s, direct := f.open().Records(), f.peer().Records()
 		write(t, s, records.ID{Key: "key", Name: "warm"}, "data")
+
 		f.silence()
 		_, err := s.Claim(t.Context(), record, records.Claim{Fence: 7, Data: "the claim", Keep: time.Hour})
 		require.ErrorIs(t, err, lock.ErrUnavailable)
 		require.NoError(t, direct.Drop(t.Context(), record, 7))
+
 		f.takeCalls()
 		f.heal()
 		settle()
 		require.Contains(t, fmt.Sprint(f.takeScripts()), "the claim", "the delayed claim did not arrive")
+
 		found, err := direct.Get(t.Context(), record)
 		require.NoError(t, err)
 		require.Nil(t, found)
@@ -216,6 +229,7 @@ func TestClaimsExpire(t *testing.T) {
 			require.NoError(t, err)
 			return found == nil
 		}
+
 		require.True(t, isFree(1))
 		time.Sleep(time.Minute - time.Millisecond)
 		require.False(t, isFree(2))
@@ -258,12 +272,14 @@ func TestRefusedStoreCallsAreOneOutage(t *testing.T) {
 			l := f.open(redislock.WithObserver(seen.Observe))
 			f.refuse(tt.command, "NOPERM")
 			calls := storeCalls(t, l)
+
 			require.ErrorIs(t, calls[tt.refused](), lock.ErrUnavailable)
 			for range 5 {
 				time.Sleep(time.Second)
 				require.NoError(t, calls[tt.allowed]())
 				release(t, acquire(t, l, "key", lock.Options{}))
 			}
+
 			require.ErrorIs(t, calls[tt.refused](), lock.ErrUnavailable)
 			require.Len(t, guardtest.Of[lock.BackendFailed](seen), 1)
 			require.Empty(t, guardtest.Of[lock.BackendRecovered](seen))

@@ -34,6 +34,7 @@ func TestConformance(t *testing.T) {
 			link.Delay(latency, latency)
 			peerLink.Delay(latency, latency)
 		}
+
 		return locktest.Fixture{
 			Locker: open(t, link.Client(), defaultTimeout),
 			Peer:   open(t, peerLink.Client(), defaultTimeout),
@@ -58,12 +59,14 @@ func onRedis(t *testing.T, poolSize int, opts ...redislock.Option) func(*testing
 		if guardtest.BreaksBackend(t) { // awaitWarm counts the commands of the whole server
 			server = redistest.Start(t)
 		}
+
 		proxy, prefix := redistest.NewProxy(t, server.Addr()), rand.Text()
 		l := open(t, dialPool(t, proxy.Addr(), poolSize), append(slices.Clip(opts), redislock.WithPrefix(prefix), conformanceTimeout(t))...)
 		if guardtest.BreaksBackend(t) { // Otherwise Heal can cut a background dial, which starts another outage.
 			release(t, acquire(t, l, "warm", lock.Options{}))
 			awaitWarm(t, 1, server)
 		}
+
 		return locktest.Fixture{
 			Locker: l,
 			Peer:   open(t, server.Client(), redislock.WithPrefix(prefix)),
@@ -97,23 +100,29 @@ func TestNewReportsEveryProblem(t *testing.T) {
 	for _, problem := range []string{"client of type <nil>", "empty prefix", "option 2 of 4 is nil", "nil observer", "0 callers"} {
 		assert.ErrorContains(t, err, problem)
 	}
+
 	_, err = redislock.New((*redis.Client)(nil), redislock.WithPrefix("a{b}"), redislock.WithHandoff(65), redislock.WithTimeout(0))
 	assert.ErrorContains(t, err, "WithTimeout: 0s")
 	assert.ErrorContains(t, err, "client is nil")
 	assert.ErrorContains(t, err, "brace")
 	assert.ErrorContains(t, err, "65 callers")
+
 	_, err = redislock.New((*redis.ClusterClient)(nil))
 	assert.ErrorContains(t, err, "client is nil")
+
 	_, err = redislock.New(nil, redislock.WithRestartGrace(-time.Second))
 	assert.ErrorContains(t, err, "WithRestartGrace: -1s: must not be negative")
+
 	cluster := redis.NewClusterClient(new(redis.ClusterOptions))
 	defer cluster.Close()
 	_, err = redislock.New(cluster, redislock.WithSingleShard())
 	assert.ErrorContains(t, err, "WithSingleShard: a Cluster")
+
 	ring := redis.NewRing(&redis.RingOptions{})
 	defer ring.Close()
 	_, err = redislock.New(ring)
 	assert.ErrorContains(t, err, "*redis.Ring")
+
 	_, err = redislock.New(struct{ redis.UniversalClient }{ring})
 	assert.ErrorContains(t, err, "struct { redis.UniversalClient }")
 }
@@ -123,6 +132,7 @@ func TestNewQuorumReportsEveryProblem(t *testing.T) {
 	one := dial(t, "127.0.0.1:1")
 	cluster := redis.NewClusterClient(&redis.ClusterOptions{Addrs: []string{"127.0.0.1:1"}})
 	defer cluster.Close()
+
 	_, err := redislock.NewQuorum([]redis.UniversalClient{one, dial(t, "127.0.0.1:1"), nil, (*redis.Client)(nil), cluster}, nil)
 	for _, problem := range []string{
 		"client 2 of 5 leads to the same server as another: 127.0.0.1:1", "client 3 of 5 is of type <nil>", "client 4 of 5 is nil",
@@ -130,6 +140,7 @@ func TestNewQuorumReportsEveryProblem(t *testing.T) {
 	} {
 		assert.ErrorContains(t, err, problem)
 	}
+
 	_, err = redislock.NewQuorum([]redis.UniversalClient{one}, redislock.WithSingleShard())
 	assert.ErrorContains(t, err, "quorum of 1 clients: must be three or more")
 	assert.ErrorContains(t, err, "WithSingleShard: not supported on a quorum")
@@ -139,14 +150,17 @@ func TestRedisKeysHaveThePrefixOneHashTagAndATTL(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	ctx := t.Context()
+
 	for _, prefix := range []string{"reqlock:", "shop/"} {
 		l := open(t, server.Client(), redislock.WithPrefix(prefix))
 		keys := []string{"u1:s1", "a{b}c", "a%7Bb%7Dc", "100%", "}", "line\nbreak", "\xff\xfe", strings.Repeat("k", 128), strings.Repeat("k", 129), strings.Repeat("k", 1<<17)}
 		require.NoError(t, server.Client().FlushAll(ctx).Err())
+
 		var leases []lock.Lease
 		for _, key := range keys {
 			leases = append(leases, acquire(t, l, key, lock.Options{}))
 		}
+
 		names := server.Keys("*")
 		require.Len(t, names, 2*len(keys), "a lock and a fence for each")
 		for _, name := range names {
@@ -158,6 +172,7 @@ func TestRedisKeysHaveThePrefixOneHashTagAndATTL(t *testing.T) {
 			assert.Less(t, len(tag), 200)
 			assert.Greater(t, server.Client().PTTL(ctx, name).Val(), time.Second, name)
 		}
+
 		for _, lease := range leases {
 			require.NoError(t, lease.Release(ctx))
 		}
@@ -176,6 +191,7 @@ func TestCloseEndsLeasesAndWaitersButKeepsLocks(t *testing.T) {
 			waiters = append(waiters, acquireKeyLater(t.Context(), l, key, lock.Options{Wait: time.Minute}))
 		}
 		settle()
+
 		start := time.Now()
 		require.NoError(t, l.Close())
 		require.NoError(t, l.Close())
@@ -183,6 +199,7 @@ func TestCloseEndsLeasesAndWaitersButKeepsLocks(t *testing.T) {
 			require.ErrorIs(t, (<-waiter).err, lock.ErrUnavailable)
 		}
 		assertElapsed(t, 0, start)
+
 		require.ErrorIs(t, context.Cause(lease.Context()), lock.ErrLost)
 		require.ErrorIs(t, lease.Release(t.Context()), lock.ErrLost)
 		requireFailNow(t, lockCalls(t, l))
@@ -200,13 +217,16 @@ func TestCloseDoesNotWaitForAllCleanup(t *testing.T) {
 		for i := range leases {
 			leases[i] = acquire(t, l, fmt.Sprint("key", i), lock.Options{TTL: longTTL})
 		}
+
 		f.disconnect()
 		for _, lease := range leases {
 			require.ErrorIs(t, lease.Release(t.Context()), lock.ErrUnavailable)
 		}
+
 		f.heal()
 		f.delay(100 * time.Millisecond)
 		eventually(t, func() bool { return len(f.keys("*:lock")) < 100 })
+
 		start := time.Now()
 		require.NoError(t, l.Close())
 		assert.Less(t, time.Since(start), time.Second)
@@ -218,6 +238,7 @@ func TestCloseUnderTrafficReportsNoOutage(t *testing.T) {
 	for range repeats(10) {
 		seen := new(guardtest.Events)
 		l := open(t, server.Client(), redislock.WithObserver(seen.Observe))
+
 		var all sync.WaitGroup
 		var pairs atomic.Int32
 		for i := range 20 {
@@ -234,6 +255,7 @@ func TestCloseUnderTrafficReportsNoOutage(t *testing.T) {
 			})
 		}
 		require.Eventually(t, func() bool { return pairs.Load() > 100 }, patience, time.Millisecond)
+
 		require.NoError(t, l.Close())
 		all.Wait()
 		require.Empty(t, guardtest.Of[lock.BackendFailed](seen))
@@ -250,10 +272,12 @@ func TestDefaultObserverLogsAnOutageOnce(t *testing.T) {
 	l, err := redislock.New(client)
 	require.NoError(t, err)
 	defer l.Close()
+
 	for range 20 {
 		_, err := l.Acquire(t.Context(), "key", lock.Options{})
 		require.ErrorIs(t, err, lock.ErrUnavailable)
 	}
+
 	eventually(t, func() bool { return log.String() != "" }) // A background dial can be the first to fail.
 	require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
 	require.Contains(t, log.String(), "level=WARN")
@@ -267,10 +291,12 @@ func TestPanickingObserverDoesNotBreakTheLocker(t *testing.T) {
 			panic("observer")
 		}))
 		held := acquire(t, l, "held", lock.Options{TTL: time.Second})
+
 		f.disconnect()
 		requireAcquireFails(t, l, "key", lock.Options{Wait: time.Second})
 		require.IsType(t, lock.BackendFailed{}, <-seen)
 		require.IsType(t, lock.Lost{}, <-seen) // in the background
+
 		f.heal()
 		require.ErrorIs(t, held.Release(t.Context()), lock.ErrLost)
 		requireRecovered(t, l, "key")

@@ -42,6 +42,7 @@ func TestLostLeaseEndsItsContextBeforeRedisDoes(t *testing.T) {
 			onEachTopology(t, func(t *testing.T, q fakes) {
 				seen := new(guardtest.Events)
 				l := q.open(redislock.WithObserver(seen.Observe))
+
 				q.each(func(f *fake) { f.link.Delay(latency, tt.acquire) })
 				lease := acquire(t, l, "key", lock.Options{TTL: ttl})
 				if tt.renewal > 0 {
@@ -49,6 +50,7 @@ func TestLostLeaseEndsItsContextBeforeRedisDoes(t *testing.T) {
 					q.each(func(f *fake) { f.link.Delay(latency, tt.renewal) })
 					q[0].awaitScript()
 				}
+
 				requireEndsBeforeItsLock(t, lease, ttl, q...)
 				require.ErrorIs(t, lease.Release(t.Context()), lock.ErrExpired)
 				settle()
@@ -89,12 +91,14 @@ func TestRenewalStopsBeforeRelease(t *testing.T) {
 		const ttl, leases = 3 * time.Second, 20
 		l := f.open()
 		f.delay(50 * time.Millisecond)
+
 		each(t, leases, func(i int) { // released at any moment around the first renewal
 			lease := acquire(t, l, fmt.Sprint("key", i), lock.Options{TTL: ttl})
 			time.Sleep(ttl/6 + time.Duration(i)*ttl/100)
 			assert.NoError(t, lease.Release(t.Context()))
 		})
 		time.Sleep(ttl)
+
 		ended, others := map[string]bool{}, 0
 		for _, call := range f.takeScripts() {
 			token := tokenOf(call)
@@ -105,6 +109,7 @@ func TestRenewalStopsBeforeRelease(t *testing.T) {
 			require.False(t, ended[token], "a token was used after its release")
 			others++
 		}
+
 		require.Len(t, ended, leases)
 		require.Greater(t, others, leases, "some leases must have been renewed")
 		require.Empty(t, f.keys("*:lock"))
@@ -115,6 +120,7 @@ func TestRenewalStopsBeforeRelease(t *testing.T) {
 func TestLeaseCanBeReadDuringRenewalAndRelease(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *fake) {
 		lease := acquire(t, f.open(), "key", lock.Options{TTL: 60 * time.Millisecond})
+
 		var readers sync.WaitGroup
 		for range 2 {
 			readers.Go(func() {
@@ -126,6 +132,7 @@ func TestLeaseCanBeReadDuringRenewalAndRelease(t *testing.T) {
 				}
 			})
 		}
+
 		time.Sleep(200 * time.Millisecond)
 		release(t, lease)
 		readers.Wait()
@@ -144,6 +151,7 @@ func TestUnansweredRenewalDoesNotDelayOthers(t *testing.T) {
 		}))
 		long := acquire(t, l, "long", lock.Options{TTL: 3 * time.Second})
 		short := acquire(t, l, "short", lock.Options{TTL: 500 * time.Millisecond}) // shorter than the timeout of a renewal
+
 		armed.Store(true)
 		eventually(t, func() bool { return !armed.Load() })
 		requireAlive(t, short, 3*time.Second)

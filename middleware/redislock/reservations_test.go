@@ -67,16 +67,19 @@ func TestReservationCallsTakeOneCommandAndKeysExpire(t *testing.T) {
 	monthly := reservations.Limit{Name: "tokens/month", Kind: reservations.Tokens, N: 1_000_000, Calendar: [4]time.Time{
 		month.AddDate(0, -1, 0), month, month.AddDate(0, 1, 0), month.AddDate(0, 2, 0),
 	}}
+
 	all := func(subject string, limits ...reservations.Limit) {
 		r := reservationOf(10, limits...)
 		reserve(t, s, subject, r)
 		require.NoError(t, s.Settle(t.Context(), subject, r.ID, 5))
 	}
+
 	all("warm", manyTokens) // scripts are loaded
 	m := server.Monitor(t)
 	all("a", manyRequests, manyTokens, monthly, manySlots)
 	calls := m.Stop().TopLevel().WithoutSetUp().Names()
 	require.Equal(t, []string{"evalsha", "evalsha"}, calls)
+
 	held := reservationOf(1, manySlots)
 	reserve(t, s, "b", held)
 	require.NoError(t, server.Client().ScriptFlush(t.Context()).Err())
@@ -93,8 +96,10 @@ func TestReservationCallsTakeOneCommandAndKeysExpire(t *testing.T) {
 		require.Greater(t, left(key), window-time.Minute, key)
 		require.Less(t, left(key), 3*window+time.Minute, key)
 	}
+
 	all("c", monthly)
 	require.Greater(t, left("reqlock:{c}:quota"), time.Until(monthly.Calendar[2])-time.Minute, "a longer window is kept")
+
 	before := left("reqlock:{a}:quota")
 	all("a", manyTokens)
 	require.Greater(t, left("reqlock:{a}:quota"), before-time.Minute, "a shorter window does not cut a longer one")
@@ -110,6 +115,7 @@ func TestConcurrentSettlementsAddUpExactly(t *testing.T) {
 	for range 3 {
 		stores = append(stores, open(t, server.Client()).Reservations())
 	}
+
 	var ledger, below, twice atomic.Int64
 	watching := make(chan struct{})
 	var watch, all sync.WaitGroup
@@ -125,6 +131,7 @@ func TestConcurrentSettlementsAddUpExactly(t *testing.T) {
 			}
 		}
 	})
+
 	for i := range 60 {
 		all.Go(func() {
 			random := mathrand.New(mathrand.NewPCG(uint64(i), 13))
@@ -135,6 +142,7 @@ func TestConcurrentSettlementsAddUpExactly(t *testing.T) {
 				if !assert.NoError(t, err) || !assert.Equal(t, -1, reply.Denied) {
 					return
 				}
+
 				used := random.Int64N(2000)
 				switch random.IntN(4) {
 				case 0:
@@ -163,6 +171,7 @@ func TestConcurrentSettlementsAddUpExactly(t *testing.T) {
 	all.Wait()
 	close(watching)
 	watch.Wait()
+
 	require.Zero(t, below.Load())
 	require.Zero(t, twice.Load())
 	requireSpent(t, stores[1], "subject", ledger.Load(), 0)
@@ -193,8 +202,10 @@ func TestReservationCallsFailFastDuringAnOutageAndRecover(t *testing.T) {
 			for _, r := range []reservations.Reservation{settled, cancelled, renewed} {
 				reserve(t, s, "subject", r)
 			}
+
 			begin(f)
 			requireFailFast(t, reservationCalls(t, s, settled.ID, cancelled.ID, renewed.ID))
+
 			f.link.Cut()
 			f.heal()
 			time.Sleep(2 * time.Second)
@@ -209,6 +220,7 @@ func TestReservationCallWithALostReplyTakesEffectOnce(t *testing.T) {
 	b := startBackend(t)
 	s := openWarm(t, b).Reservations()
 	reserve(t, s, "warm", reservationOf(1, manyTokens))
+
 	first, second := reservationOf(60, manyTokens), reservationOf(30, manyTokens)
 	for _, r := range []reservations.Reservation{first, second} {
 		loseReply(t, b, func() error {
@@ -218,9 +230,11 @@ func TestReservationCallWithALostReplyTakesEffectOnce(t *testing.T) {
 		})
 	}
 	requireSpent(t, s, "subject", 90, 2)
+
 	loseReply(t, b, func() error { return s.Renew(t.Context(), "subject", first.ID, time.Minute) })
 	loseReply(t, b, func() error { return s.Settle(t.Context(), "subject", first.ID, 10) })
 	requireSpent(t, s, "subject", 40, 1)
+
 	loseReply(t, b, func() error { return s.Cancel(t.Context(), "subject", second.ID) })
 	requireSpent(t, s, "subject", 10, 0)
 	require.ErrorIs(t, s.Settle(t.Context(), "subject", first.ID, 10), reservations.ErrLapsed)
@@ -230,6 +244,7 @@ func TestDelayedReserveAfterADeniedRetryHasNoEffect(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	direct := open(t, server.Client()).Reservations()
+
 	client := dial(t, server.Addr())
 	var intercepted []any // arguments of the first script, which fails as if its connection had closed
 	client.AddHook(roundTripHook(func(cmds []redis.Cmder) error {
@@ -240,6 +255,7 @@ func TestDelayedReserveAfterADeniedRetryHasNoEffect(t *testing.T) {
 		cmds[0].SetErr(io.ErrUnexpectedEOF)
 		return io.ErrUnexpectedEOF
 	}))
+
 	delayed := open(t, client).Reservations()
 	limit := manyTokens
 	limit.N = 100
@@ -249,10 +265,12 @@ func TestDelayedReserveAfterADeniedRetryHasNoEffect(t *testing.T) {
 	reply, err := delayed.Reserve(t.Context(), "subject", reservationOf(60, limit))
 	require.NoError(t, err)
 	require.Zero(t, reply.Denied)
+
 	require.NoError(t, direct.Settle(t.Context(), "subject", all.ID, 0))
 	eventually(t, func() bool { // the limit's counter and the reservation's tombstone
 		return server.Client().HLen(t.Context(), "reqlock:{subject}:quota").Val() == 2
 	})
+
 	require.NoError(t, server.Client().Do(t.Context(), intercepted...).Err())
 	requireSpent(t, direct, "subject", 0, 0)
 }
@@ -266,6 +284,7 @@ func TestCancelledSettleReturnsTheCauseAndIsCompletedLater(t *testing.T) {
 			reserve(t, s, "subject", r)
 			all = append(all, r)
 		}
+
 		requireCancelledCallsReturnTheCause(t, f, len(all), func(ctx context.Context, i int) error {
 			return s.Settle(ctx, "subject", all[i].ID, 1)
 		})
@@ -280,11 +299,14 @@ func TestWrongKeyTypeAffectsOnlyItsSubject(t *testing.T) {
 	seen := new(guardtest.Events)
 	s := open(t, server.Client(), redislock.WithObserver(seen.Observe)).Reservations()
 	require.NoError(t, server.Client().Set(t.Context(), "reqlock:{subject}:quota", "text", 0).Err())
+
 	_, err := s.Reserve(t.Context(), "subject", reservationOf(1, manyTokens))
 	require.ErrorIs(t, err, lock.ErrUnavailable)
+
 	reserve(t, s, "other", reservationOf(1, manyTokens))
 	require.Empty(t, guardtest.Of[lock.BackendFailed](seen))
 	require.Empty(t, server.Keys("*:held")[1:], "the failed call must leave no partial reservation")
+
 	_, err = s.Reserve(t.Context(), "subject", reservationOf(1, manyTokens))
 	require.ErrorIs(t, err, lock.ErrUnavailable)
 	reported := guardtest.Of[lock.Degraded](seen)
@@ -299,9 +321,11 @@ func TestOutOfMemoryRefusesReserveButAllowsSettleAndRenew(t *testing.T) {
 	settled, renewed := reservationOf(60, manyTokens), reservationOf(30, manyTokens)
 	reserve(t, s, "subject", settled)
 	reserve(t, s, "subject", renewed)
+
 	configure(t, server.Client(), "maxmemory 1")
 	_, err := s.Reserve(t.Context(), "subject", reservationOf(1, manyTokens))
 	require.ErrorIs(t, err, lock.ErrUnavailable)
+
 	require.NoError(t, s.Settle(t.Context(), "subject", settled.ID, 10))
 	require.NoError(t, s.Renew(t.Context(), "subject", renewed.ID, time.Minute))
 	requireSpent(t, s, "subject", 40, 1)

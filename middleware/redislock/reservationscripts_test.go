@@ -29,6 +29,7 @@ type quotaScripts struct {
 func learnQuotaScripts(t *testing.T, server *redistest.Server) quotaScripts {
 	t.Helper()
 	s := open(t, server.Client()).Reservations()
+
 	monitor := server.Monitor(t)
 	r := reservations.Reservation{ID: "learn", TTL: time.Minute}
 	_, err := s.Reserve(t.Context(), "learn", r)
@@ -36,6 +37,7 @@ func learnQuotaScripts(t *testing.T, server *redistest.Server) quotaScripts {
 	require.NoError(t, s.Renew(t.Context(), "learn", r.ID, r.TTL))
 	require.NoError(t, s.Settle(t.Context(), "learn", r.ID, 0))
 	require.NoError(t, s.(reservations.ScopedStore).Adjust(t.Context(), "learn", reservations.Limit{Name: "learn", Length: time.Minute}, 0))
+
 	calls := monitor.Stop().TopLevel().Named("eval")
 	require.Len(t, calls, 4)
 	return quotaScripts{t, server.Client(), calls[0].Args[1], calls[2].Args[1], calls[1].Args[1], calls[3].Args[1]}
@@ -56,12 +58,14 @@ func (s quotaScripts) doReserve(subject string, now int64, r reservations.Reserv
 		args = append(args, "rts"[l.Kind:l.Kind+1], l.Name, l.N, windowArgument(l))
 	}
 	fields := s.do(s.reserve, subject, now, args...).([]any)
+
 	ms := func(i int) time.Duration {
 		if n := fields[i].(int64); n >= 0 {
 			return time.Duration(n) * time.Millisecond
 		}
 		return reservations.Never
 	}
+
 	reply := reservations.Reply{Denied: int(fields[0].(int64)), Wait: ms(1), Held: fields[2] == int64(1)}
 	for i := 3; i < len(fields); i += 2 {
 		reply.Standings = append(reply.Standings, reservations.Standing{Spent: fields[i].(int64), Reset: ms(i + 1)})
@@ -92,6 +96,7 @@ func TestReservationScriptsMatchTheModel(t *testing.T) {
 		scripts.client = dial(t, miniredis.RunT(t).Addr())
 		servers["miniredis"] = scripts
 	}
+
 	for name, scripts := range servers {
 		t.Run(name, func(t *testing.T) {
 			subjects := 0
@@ -111,6 +116,7 @@ func compareWithModel(t *rapid.T, scripts quotaScripts, subject string) {
 	now := epoch.UnixMilli()
 	var model reservations.Subject
 	var ids []string
+
 	limit := func(name string, kind reservations.Kind, length time.Duration) reservations.Limit {
 		l := reservations.Limit{Name: name, Kind: kind, N: rapid.Int64Range(0, 12).Draw(t, "n"), Length: length}
 		if length == 0 && kind != reservations.Slots {
@@ -121,6 +127,7 @@ func compareWithModel(t *rapid.T, scripts quotaScripts, subject string) {
 		}
 		return l
 	}
+
 	for step := range rapid.IntRange(10, 60).Draw(t, "steps") {
 		if rapid.IntRange(0, 9).Draw(t, "jumps") > 0 {
 			now += rapid.SampledFrom([]int64{1, 1, 10}).Draw(t, "pace") * rapid.Int64Range(0, 30_000).Draw(t, "later")
@@ -132,6 +139,7 @@ func compareWithModel(t *rapid.T, scripts quotaScripts, subject string) {
 		if len(ids) > 0 {
 			id = rapid.SampledFrom(ids[max(0, len(ids)-4):]).Draw(t, "id") // a recent ID, because older reservations have lapsed
 		}
+
 		switch what := rapid.SampledFrom([]string{"reserve", "reserve", "again", "look", "settle", "settle", "cancel", "renew", "adjust"}).Draw(t, "what"); what {
 		case "reserve", "again", "look":
 			if what != "again" {
@@ -154,6 +162,7 @@ func compareWithModel(t *rapid.T, scripts quotaScripts, subject string) {
 				all[i].N *= rapid.SampledFrom([]int64{0, 1, 5, 1e9, 1e9, 1e9}).Draw(t, "times")
 			}
 			r.Limits = rapid.Permutation(all).Draw(t, "limits")[:rapid.IntRange(0, len(all)).Draw(t, "some")]
+
 			want := model.Reserve(now, r, what == "look")
 			got := scripts.doReserve(subject, now, r, what == "look")
 			require.Equal(t, want, got, "%s %+v at %d", what, r, now)
@@ -169,6 +178,7 @@ func compareWithModel(t *rapid.T, scripts quotaScripts, subject string) {
 				limit("tokens/90", reservations.Tokens, 90*time.Second),
 				limit("tokens/day", reservations.Tokens, 0),
 			}).Draw(t, "limit")
+
 			delta := rapid.SampledFrom([]int64{-reservations.Everything, -7, -1, 0, 30}).Draw(t, "delta")
 			model.Adjust(now, l, delta)
 			id = fmt.Sprint("adjust", step)
@@ -177,6 +187,7 @@ func compareWithModel(t *rapid.T, scripts quotaScripts, subject string) {
 			}
 			// The model needs no ID, and an ID occupies a slot after the clock jumps back.
 			require.NoError(t, scripts.client.ZRem(t.Context(), "reqlock:{"+subject+"}:quota:held", id).Err())
+
 			r := reservations.Reservation{ID: "look", TTL: time.Minute, Limits: []reservations.Limit{l}}
 			require.Equal(t, model.Reserve(now, r, true), scripts.doReserve(subject, now, r, true))
 		case "cancel":
@@ -207,8 +218,10 @@ func TestLapsedReservationsAreSwept(t *testing.T) {
 		r.Limits[1].N = slots
 		return scripts.doReserve("subject", now, r, false)
 	}
+
 	each(t, many, func(int) { assert.Equal(t, -1, one(now, many).Denied) })
 	require.Equal(t, 1, one(now, many).Denied)
+
 	later := int64(now + (time.Minute + reservations.Late).Milliseconds())
 	for i, left := range []int64{many - 1000 + 1, many - 2000 + 2, 3} {
 		reply := one(later, 3)
@@ -218,6 +231,7 @@ func TestLapsedReservationsAreSwept(t *testing.T) {
 		require.Equal(t, left, server.Client().ZCard(t.Context(), key+":held").Val())
 		require.Equal(t, left+1, server.Client().HLen(t.Context(), key).Val())
 	}
+
 	require.Equal(t, 1, one(later, 3).Denied)
 }
 
@@ -233,10 +247,12 @@ func TestTombstoneOfAnUnknownReservationIsRemoved(t *testing.T) {
 	r := reservationOf(1, long)
 	scripts.doReserve("subject", now, r, false)
 	require.EqualValues(t, 1, scripts.do(scripts.settle, "subject", now, r.ID, 1))
+
 	require.EqualValues(t, 0, scripts.do(scripts.settle, "subject", now, "never", ""))
 	require.EqualValues(t, 2, server.Client().HLen(t.Context(), key).Val())
 	kept := func(key string) time.Duration { return server.Client().PTTL(t.Context(), key).Val() }
 	require.GreaterOrEqual(t, kept(key+":held")+time.Second, kept(key))
+
 	later := reservationOf(1, long)
 	scripts.doReserve("subject", now+time.Minute.Milliseconds(), later, false)
 	require.ElementsMatch(t, []string{long.Name, "=" + later.ID}, server.Client().HKeys(t.Context(), key).Val())
@@ -253,9 +269,11 @@ func TestLateSettlementAppliesToTheOriginalWindow(t *testing.T) {
 		r := reservations.Reservation{ID: rand.Text(), Tokens: tokens, TTL: time.Hour, Limits: []reservations.Limit{limit}}
 		return r, scripts.doReserve("subject", now, r, false).Standings[0].Spent
 	}
+
 	late, _ := spent(start, 100)
 	_, n := spent(start+90_000, 7)
 	require.EqualValues(t, 57, n)
+
 	require.EqualValues(t, 1, scripts.do(scripts.settle, "subject", start+90_000, late.ID, 40))
 	_, n = spent(start+90_000, 0)
 	require.EqualValues(t, 27, n)
@@ -272,16 +290,20 @@ func TestSettlementNeitherUnderflowsNorOverflows(t *testing.T) {
 		r := reservationOf(tokens, limit)
 		return r, scripts.doReserve("subject", now, r, false).Standings[0].Spent
 	}
+
 	r, spent := reserveAt(start, 100)
 	require.EqualValues(t, 100, spent)
+
 	_, spent = reserveAt(start-5*minute, 7)
 	require.EqualValues(t, 107, spent)
 	require.EqualValues(t, 1, scripts.do(scripts.renew, "subject", start-5*minute, r.ID, 60*minute))
 	_, spent = reserveAt(start, 5)
 	require.EqualValues(t, 5, spent)
+
 	require.EqualValues(t, 1, scripts.do(scripts.settle, "subject", start, r.ID, 0))
 	r, spent = reserveAt(start, 20)
 	require.EqualValues(t, 20, spent)
+
 	require.EqualValues(t, 1, scripts.do(scripts.settle, "subject", start, r.ID, int64(math.MaxInt64)))
 	_, spent = reserveAt(start, 0)
 	require.EqualValues(t, 1<<53, spent)

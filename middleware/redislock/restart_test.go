@@ -50,6 +50,7 @@ func TestRestartDoesNotCauseTwoHolders(t *testing.T) {
 	runInBubble(t, "without the data", func(t *testing.T, f *fake) {
 		l, peer := f.open(), f.peer()
 		lease := acquire(t, l, "key", o)
+
 		f.restart()
 		restarted := time.Now()
 		next := acquire(t, peer, "key", o)
@@ -57,13 +58,16 @@ func TestRestartDoesNotCauseTwoHolders(t *testing.T) {
 		require.WithinRange(t, time.Now(), restarted.Add(o.TTL), restarted.Add(o.TTL+5*time.Millisecond))
 		require.Greater(t, next.Fence(), lease.Fence())
 	})
+
 	runInBubble(t, "with the data", func(t *testing.T, f *fake) {
 		l, peer := f.open(), f.peer()
 		lease := acquire(t, l, "key", o)
+
 		f.restartWithData()
 		pending := startWaiter(t.Context(), peer, o)
 		requireAlive(t, lease, 2*o.TTL)
 		require.Empty(t, pending, "the key has two holders")
+
 		release(t, lease)
 		require.Greater(t, requireGrantedNow(t, pending).Fence(), lease.Fence())
 	})

@@ -37,6 +37,7 @@ func (r restriction) start(t *testing.T) (server *redistest.Server, client func(
 		server = redistest.Start(t, "user reqlock on >secret "+r.rights)
 		o.Username, o.Password = "reqlock", "secret"
 	}
+
 	o.Addr = server.Addr()
 	if r.blocked != "" {
 		o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
@@ -54,6 +55,7 @@ func (r restriction) pair(t *testing.T) pair {
 		<-p.finish
 		respondDone(w, r)
 	}
+
 	server, client := r.start(t)
 	p.server = server
 	p.holder = serve(t, client(), handler, middleware.WithTTL(longTTL), middleware.WithWait(patience))
@@ -125,10 +127,12 @@ func (p pair) contend() {
 	p.awaitStart(first)
 	second := p.waiter.postLater("key")
 	awaitKeyQueued(p.t, p.server, "/key", 1)
+
 	p.finish <- struct{}{}
 	finished := time.Now()
 	p.awaitStart(second)
 	assert.Less(p.t, time.Since(finished), soon)
+
 	p.finish <- struct{}{}
 	(<-first).assertServed(p.t)
 	(<-second).assertServed(p.t)
@@ -153,12 +157,14 @@ func TestRestrictedPubSubStillServesWaitersAndWarnsOnce(t *testing.T) {
 		{"no PUBLISH", without("publish"), "PUBLISH in scripts: .*" + pollingWarning},
 		{"no PUBSUB", without("pubsub"), "PUBSUB NUMSUB in scripts: .*given to a process that died waiting.*; allow PUBSUB"},
 	}
+
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			p := c.pair(t)
 			p.contend()
 			p.waiter.awaitLog("configuration problem")
+
 			p.contend()
 			p.waiter.requireOneWarning(c.log)
 			require.Empty(t, p.holder.log.String(), "the holder never waited, so it must log nothing")
@@ -196,11 +202,13 @@ func TestRestrictedScriptsFailRequestsAndWarnOnce(t *testing.T) {
 		{"no SET", without("set"), "script"},
 		{"no TIME", without("time"), "(can't run this command|no permissions to run the 'time' command)"},
 	}
+
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			_, client := c.start(t)
 			s := serve(t, client(), respondDone)
+
 			for range 3 {
 				s.post("key").assertUnavailable(t)
 			}
@@ -222,11 +230,13 @@ func TestRestrictedQueueCommandsFailOnlyWaiters(t *testing.T) {
 				p.holder.requireOneWarning("script" + aclAdvice)
 				return
 			}
+
 			p.awaitStart(first)
 			for range 3 {
 				p.waiter.post("key").assertUnavailable(t)
 			}
 			p.waiter.requireOneWarning("script" + aclAdvice)
+
 			p.finish <- struct{}{}
 			(<-first).assertServed(t)
 		})
@@ -274,6 +284,7 @@ func TestDocumentedACLRightsSuffice(t *testing.T) {
 	scripts, err := filepath.Glob("internal/*/lua/*.lua")
 	require.NotEmpty(t, scripts)
 	require.NoError(t, err)
+
 	calls := regexp.MustCompile(`(?:call|refusal)\('(\w+)'`)
 	for _, name := range scripts {
 		script, err := os.ReadFile(name)

@@ -38,6 +38,7 @@ func TestFiveThousandRequestsOnOneKey(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	const (
 		requests = 5000
 		rounds   = 4
@@ -53,6 +54,7 @@ func TestFiveThousandRequestsOnOneKey(t *testing.T) {
 		{"long queue", 1, requests, middleware.Busy},
 		{"two pods", 2, requests, middleware.Busy},
 	}
+
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
 			server := redistest.Start(t)
@@ -64,6 +66,7 @@ func TestFiveThousandRequestsOnOneKey(t *testing.T) {
 				<-time.After(time.Millisecond)
 				inside.Add(-1)
 			})
+
 			var releases slowest
 			var pods []http.Handler
 			for range c.pods {
@@ -72,6 +75,7 @@ func TestFiveThousandRequestsOnOneKey(t *testing.T) {
 					middleware.WithMaxQueue(c.queue), middleware.WithObserver(observe))
 				pods = append(pods, guard(work))
 			}
+
 			var second footprint
 			for round := range rounds {
 				seen.Store(new(guardtest.Events))
@@ -79,6 +83,7 @@ func TestFiveThousandRequestsOnOneKey(t *testing.T) {
 				served := sendConcurrently(t, pods, requests, &latency)
 				acquired, released, denied := countEvents(t, seen.Load())
 				t.Logf("%d served, %v rejected, slowest response %v, slowest release so far %v", served, denied, &latency, &releases)
+
 				assert.Less(t, latency.get(), wait+maxRelease)
 				assert.Equal(t, served, acquired)
 				assert.Equal(t, served, released)
@@ -96,6 +101,7 @@ func TestFiveThousandRequestsOnOneKey(t *testing.T) {
 					now.requireFlat(t, second, 256<<10)
 				}
 			}
+
 			assert.Less(t, releases.get(), maxRelease)
 		})
 	}
@@ -108,6 +114,7 @@ func sendConcurrently(t *testing.T, pods []http.Handler, n int, latency *slowest
 	responses := make([]*httptest.ResponseRecorder, n)
 	gate := make(chan struct{})
 	var all sync.WaitGroup
+
 	for i := range responses {
 		r := httptest.NewRequest(http.MethodPost, "/", nil)
 		r.Header.Set("X-User-ID", "key")
@@ -122,6 +129,7 @@ func sendConcurrently(t *testing.T, pods []http.Handler, n int, latency *slowest
 	}
 	close(gate)
 	all.Wait()
+
 	for _, w := range responses {
 		if w.Code == http.StatusOK {
 			served++
@@ -161,6 +169,7 @@ func countEvents(t *testing.T, seen *guardtest.Events) (acquired, released int, 
 func requireOnlyFences(t *testing.T, server *redistest.Server, ttl time.Duration) {
 	t.Helper()
 	require.Empty(t, server.Keys("*}:[^f]*"), "keys other than fences remain")
+
 	var ttls []*redis.DurationCmd
 	_, err := server.Client().Pipelined(t.Context(), func(p redis.Pipeliner) error {
 		for _, name := range server.Keys("*") {
@@ -169,6 +178,7 @@ func requireOnlyFences(t *testing.T, server *redistest.Server, ttl time.Duration
 		return nil
 	})
 	require.NoError(t, err)
+
 	for _, left := range ttls {
 		const expired = -2 // expired after it was listed; -1 means that a key never expires
 		if left.Val() != expired {
@@ -256,12 +266,14 @@ func TestTenThousandLeasesAreRenewedByOneScheduler(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	const (
 		held  = 10_000
 		ttl   = lock.DefaultTTL
 		burst = 5 * time.Second
 		quiet = ttl + time.Second // a lease that was not renewed since the burst is lost by then
 	)
+
 	server := redistest.Start(t)
 	events := make(chan lock.Event, 1) // must stay empty
 	var releases slowest
@@ -299,6 +311,7 @@ func TestTenThousandLeasesAreRenewedByOneScheduler(t *testing.T) {
 	requireNoEvent(t, events, quiet)
 	took, renewed := time.Since(start), server.Commands("evalsha")["evalsha"]-sent
 	read = reads(t, server) - read
+
 	t.Logf("%d other leases in %v; then %d renewals in %v, in %d socket reads", pairs.Load(), burst, renewed, took, read)
 	assert.LessOrEqual(t, float64(renewed)/held, 1+float64(took)/float64(ttl/3), "more often than at a third of the TTL")
 	assert.Less(t, read, renewed/10, "renewals must be batched")
@@ -318,6 +331,7 @@ func requireNoEvent(t *testing.T, events <-chan lock.Event, within time.Duration
 	t.Helper()
 	over := time.NewTimer(within)
 	defer over.Stop()
+
 	var event lock.Event
 	select {
 	case event = <-events:
@@ -344,10 +358,12 @@ func TestManyLeasesAreRenewedOverASlowLink(t *testing.T) {
 		leases[i] = lease
 	})
 	require.False(t, t.Failed())
+
 	b.proxy.Delay(25 * time.Millisecond)
 	short := acquire(t, l, "short", lock.Options{TTL: time.Second})
 	requireAlive(t, short, 2*ttl)
 	require.Empty(t, seen.All())
+
 	b.proxy.Delay(0)
 	each(t, len(leases), func(i int) { assert.NoError(t, leases[i].Release(t.Context())) })
 	release(t, short)

@@ -25,6 +25,7 @@ func learnScripts(t *testing.T, server *redistest.Server) scripts {
 	t.Helper()
 	monitor := server.Monitor(t)
 	release(t, acquire(t, open(t, server.Client()), "key", lock.Options{}))
+
 	s := scripts{t: t, server: server}
 	for _, c := range monitor.Stop().TopLevel().Named("eval") {
 		keys, _ := strconv.Atoi(c.Args[2])
@@ -113,6 +114,7 @@ func TestScriptEdgeCases(t *testing.T) {
 	t.Parallel()
 	server := redistest.Start(t)
 	learnt := learnScripts(t, server)
+
 	cases := []struct {
 		name string
 		run  func(*testing.T, scripts)
@@ -137,6 +139,7 @@ func TestScriptEdgeCases(t *testing.T) {
 			s.acquire("a", acquireArgs{})
 			first := s.leave("a", "0", "b")
 			s.requireCode(1, first)
+
 			s.expireSoon("lock")
 			require.Equal(t, []any{int64(0), int64(1), first[2]}, s.leave("a", "0", "b"))
 			require.Greater(t, s.ttlOf("lock"), 10*time.Second)
@@ -153,6 +156,7 @@ func TestScriptEdgeCases(t *testing.T) {
 			s.acquire("a", acquireArgs{})
 			s.acquire("b", acquireArgs{})
 			s.free()
+
 			reply := s.leave("a", "0", "c")
 			s.requireCode(-1, reply)
 			s.requireCode(4, reply[1:])
@@ -178,6 +182,7 @@ func TestScriptEdgeCases(t *testing.T) {
 			s.requireCode(1, s.leave("a", "10000", ""))
 			s.requireCode(-1, s.acquire("a", acquireArgs{mode: "try"}))
 			require.Empty(t, s.owner())
+
 			s.requireCode(-1, s.leave("a", "5000", ""))
 			require.Greater(t, s.ttlOf("tombstones"), 7*time.Second)
 			require.LessOrEqual(t, s.ttlOf("tombstones"), 10*time.Second)
@@ -221,10 +226,12 @@ func TestScriptEdgeCases(t *testing.T) {
 			s.acquire("a", acquireArgs{})
 			s.acquire("b", acquireArgs{ttl: "300000"})
 			s.free()
+
 			reply := s.acquire("c", acquireArgs{}) // c must not overtake b
 			s.requireCode(3, reply)
 			require.Equal(t, int64(300_000), reply[2], "the reply must contain the new holder's TTL")
 			require.Greater(t, s.ttlOf("lock"), time.Minute)
+
 			s.acquire("d", acquireArgs{ttl: "600000", age: time.Hour})
 			s.leave("b", "0", "e")
 			require.Equal(t, "d", s.owner())
@@ -234,6 +241,7 @@ func TestScriptEdgeCases(t *testing.T) {
 			s.acquire("a", acquireArgs{})
 			s.acquire("b", acquireArgs{age: time.Hour})
 			s.acquire("c", acquireArgs{age: time.Minute})
+
 			reply := s.acquire("b", acquireArgs{})
 			require.Equal(t, []string{"b", "c"}, s.queue())
 			require.Equal(t, int64(0), reply[3])
@@ -252,11 +260,13 @@ func TestScriptEdgeCases(t *testing.T) {
 			s.acquire("b", acquireArgs{})
 			s.acquire("c", acquireArgs{})
 			s.free()
+
 			reply := s.acquire("d", acquireArgs{maxQueue: 1}) // behind c
 			s.requireCode(5, reply)
 			require.Equal(t, int64(1), reply[3])
 			require.Equal(t, []string{"c"}, s.queue())
 			require.EqualValues(t, 1, server.Client().HLen(t.Context(), "reqlock:{key}:entries").Val())
+
 			s.free()
 			s.requireCode(3, s.acquire("d", acquireArgs{maxQueue: 1}))
 		}},
@@ -271,12 +281,14 @@ func TestScriptEdgeCases(t *testing.T) {
 			server.Client().Del(t.Context(), "reqlock:{key}:fence")
 			now := server.Client().Time(t.Context()).Val().UnixMicro()
 			require.GreaterOrEqual(t, s.acquire("b", acquireArgs{})[1], now-1)
+
 			server.Client().Set(t.Context(), "reqlock:{key}:fence", int64(1)<<52, 0)
 			require.Equal(t, int64(1)<<52, s.acquire("b", acquireArgs{})[1])
 		}},
 		{"a waiter keeps its position if the server is out of memory", func(t *testing.T, s scripts) {
 			s.acquire("a", acquireArgs{})
 			s.acquire("b", acquireArgs{})
+
 			configure(t, server.Client(), "maxmemory 1")
 			defer configure(t, server.Client(), "maxmemory 0")
 			s.requireCode(3, s.acquire("b", acquireArgs{}))
@@ -284,6 +296,7 @@ func TestScriptEdgeCases(t *testing.T) {
 			require.Equal(t, "b", s.owner())
 		}},
 	}
+
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
 			require.NoError(t, server.Client().FlushAll(t.Context()).Err())

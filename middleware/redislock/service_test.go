@@ -195,11 +195,13 @@ func (s *service) requireOutcome(log string, end func()) {
 	}
 	all.Wait()
 	end()
+
 	if log == "" {
 		require.Empty(s.t, s.warnings())
 		require.NotContains(s.t, s.log.String(), "available again")
 		return
 	}
+
 	s.awaitRecovery()
 	s.requireOneWarning(log)
 }
@@ -220,6 +222,7 @@ func TestNetworkFailuresReturn503AndLogOneWarning(t *testing.T) {
 			runInBubble(t, fmt.Sprint(tt.name, ", pool of ", poolSize), func(t *testing.T, f *fake) {
 				s := f.serve(poolSize, respondDone)
 				s.post("warm").assertServed(t)
+
 				tt.begin(f)
 				s.requireOutcome(tt.log, f.heal)
 			})
@@ -249,6 +252,7 @@ func TestServerFailuresReturn503AndLogOneWarning(t *testing.T) {
 			s := serveWith(t, dialPool(t, b.Addr(), 2), redislock.WithRestartGrace(0), respondDone)
 			s.post("warm").assertServed(t)
 			awaitWarm(t, 1, b.Server)
+
 			f.begin(t, b)
 			s.requireOutcome(f.log, func() {
 				if f.over != nil {
@@ -263,6 +267,7 @@ func TestUnusableServerLogsOneWarningWithTheCause(t *testing.T) {
 	t.Parallel()
 	master := redistest.Start(t)
 	_, port, _ := strings.Cut(master.Addr(), ":")
+
 	servers := []struct {
 		name, config string // config is applied after the start, when the test's own client is connected
 		options      redis.Options
@@ -273,6 +278,7 @@ func TestUnusableServerLogsOneWarningWithTheCause(t *testing.T) {
 		{"no such database", "", redis.Options{DB: 99}, "DB index is out of range"},
 		{"read-only replica", "replicaof 127.0.0.1 " + port, redis.Options{}, "READONLY"},
 	}
+
 	for _, u := range servers {
 		t.Run(u.name, func(t *testing.T) {
 			server := redistest.Start(t)
@@ -282,6 +288,7 @@ func TestUnusableServerLogsOneWarningWithTheCause(t *testing.T) {
 			u.options.Addr = server.Addr()
 			client := newClient(t, &u.options)
 			s := serve(t, client, respondDone)
+
 			for range 3 {
 				s.post("key").assertUnavailable(t)
 			}
@@ -297,12 +304,14 @@ func TestRenewalsDoNotEndAnOutOfMemoryOutage(t *testing.T) {
 		seen := new(guardtest.Events)
 		l := f.open(redislock.WithObserver(seen.Observe))
 		held := acquire(t, l, "held", lock.Options{TTL: time.Second})
+
 		f.refuse("set", "OOM command not allowed")
 		for range 3 {
 			requireAcquireFails(t, l, "key", lock.Options{})
 			requireAlive(t, held, 2*time.Second)
 		}
 		require.Len(t, seen.All(), 1)
+
 		f.heal()
 		requireRecovered(t, l, "key")
 		guardtest.Await[lock.BackendRecovered](t, seen)
@@ -317,6 +326,7 @@ func TestRenewalOnAServerThatRefusesWrites(t *testing.T) {
 	l := open(t, b.Client(), redislock.WithObserver(seen.Observe))
 	lease := acquire(t, l, "key", lock.Options{TTL: 3 * time.Second})
 	awaitWarm(t, 1, b.Server)
+
 	clientsKilled.begin(t, b)
 	outOfMemory.begin(t, b)
 	left := func() time.Duration { return b.Client().PTTL(t.Context(), lockKey("key")).Val() }
@@ -334,6 +344,7 @@ func TestRenewalOnAServerThatRefusesWrites(t *testing.T) {
 func TestFlappingConnectionIsOneOutage(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *fake) {
 		s := f.serve(20, respondDone)
+
 		for range 5 {
 			f.disconnect()
 			each(t, 3, func(i int) { s.post(fmt.Sprint(i)).assertUnavailable(t) })
@@ -341,6 +352,7 @@ func TestFlappingConnectionIsOneOutage(t *testing.T) {
 			time.Sleep(500 * time.Millisecond) // the circuit breaker closes, but the server has not recovered yet
 			each(t, 3, func(i int) { s.post(fmt.Sprint(i)).assertServed(t) })
 		}
+
 		s.awaitRecovery()
 		s.requireOneWarning("")
 	})
@@ -350,6 +362,7 @@ func TestFlappingConnectionIsOneOutage(t *testing.T) {
 // If the lease ends, the handler's context is cancelled and the client gets a 503.
 func TestFailuresWhileTheLockIsHeld(t *testing.T) {
 	const ttl = 3 * time.Second
+
 	for _, tt := range []struct {
 		name   string
 		begin  func(*fake)
@@ -374,15 +387,18 @@ func TestFailuresWhileTheLockIsHeld(t *testing.T) {
 				}
 				causes <- context.Cause(r.Context())
 			}, middleware.WithTTL(ttl))
+
 			a := s.post("held")
 			require.Less(t, a.took, tt.within+time.Millisecond)
 			require.ErrorIs(t, <-causes, tt.lost)
+
 			if tt.lost == nil {
 				a.assertServed(t)
 				require.NotContains(t, s.log.String(), "lease lost")
 				require.False(t, f.locked("/held"))
 				return
 			}
+
 			a.assertRejected(t, http.StatusServiceUnavailable, "lost")
 			settle()
 			require.Equal(t, 1, strings.Count(s.log.String(), "reqlock: lease lost"), s.log)

@@ -42,13 +42,16 @@ func TestLocalHandoffDuringAPendingRenewalKeepsTheLease(t *testing.T) {
 			return nil
 		}))
 		l := f.openWith(client)
+
 		for i := range 4 {
 			acquireKeyLater(t.Context(), l, fmt.Sprint("other", i), o)
 			time.Sleep(30 * time.Millisecond)
 		}
+
 		first, second := startWaiter(t.Context(), l, o), startWaiter(t.Context(), l, o)
 		lease := requireGranted(t, first, o.TTL)
 		settle()
+
 		release(t, lease)
 		next := requireGrantedNow(t, second)
 		require.Equal(t, lease.Fence()+1, next.Fence(), "the hand-off must be local")
@@ -75,6 +78,7 @@ func TestLockerRecoversFromACutOnASlowLink(t *testing.T) {
 			l := f.openWith(f.pool(poolSize))
 			f.delay(280 * time.Millisecond)
 			release(t, acquire(t, l, "warm", lock.Options{}))
+
 			f.link.Cut()
 			require.Eventually(t, func() bool {
 				lease, err := l.Acquire(t.Context(), "key", lock.Options{Wait: patience})
@@ -93,6 +97,7 @@ func TestSlowDialToASilentServerFailsWithinASecond(t *testing.T) {
 			return f.link.Dial(ctx, "tcp", f.addr)
 		}))
 		release(t, acquire(t, l, "warm", lock.Options{}))
+
 		f.holdReplies()
 		var all sync.WaitGroup
 		for i := range 200 {

@@ -34,14 +34,17 @@ func TestMillionOneOffKeys(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	const (
 		all     = 1_000_000
 		locked  = all / 10
 		ttl     = 2 * time.Second
 		expired = ttl + time.Minute + 30*time.Second // Redis removes expired keys with a delay
 	)
+
 	server := redistest.Start(t)
 	l := open(t, server.Client(), defaultTimeout)
+
 	monitor := server.Monitor(t)
 	for range 2 { // the first round sends the source of the scripts
 		release(t, acquire(t, l, "recorded", lock.Options{TTL: ttl}))
@@ -70,6 +73,7 @@ func TestMillionOneOffKeys(t *testing.T) {
 			return nil
 		})
 		require.NoError(t, err)
+
 		for i := 0; i < len(replies); i += 2 {
 			fence, _ := replies[i].(*redis.Cmd).Int64()
 			released, _ := replies[i+1].(*redis.Cmd).Int64()
@@ -102,6 +106,7 @@ func TestTwoHundredIdleWaitersSendFewCommands(t *testing.T) {
 	const n, idle = 200, time.Minute
 	server := redistest.Start(t)
 	holder, waiter := open(t, server.Client()), startPod(t, server, lock.DefaultTTL)
+
 	var leases []lock.Lease
 	var responses []<-chan response
 	for i := range n {
@@ -110,6 +115,7 @@ func TestTwoHundredIdleWaitersSendFewCommands(t *testing.T) {
 		responses = append(responses, waiter.request(key, 0))
 	}
 	require.Eventually(t, func() bool { return len(server.Keys("*:queue")) == n }, patience, 10*time.Millisecond)
+
 	scripts := func() int64 { return server.Commands("evalsha")["evalsha"] }
 	before, ran := waiter.cpu(), scripts()
 	pause(idle)
@@ -117,6 +123,7 @@ func TestTwoHundredIdleWaitersSendFewCommands(t *testing.T) {
 	t.Logf("%.2f %% of a core", 100*used.Seconds()/idle.Seconds())
 	// Each waiter repeats its acquire, and each lease is renewed, about three times per TTL.
 	require.Less(t, scripts()-ran, int64(2*n*idle/(lock.DefaultTTL/4)))
+
 	for i := range n {
 		release(t, leases[i])
 		(<-responses[i]).assertServed(t)
@@ -141,6 +148,7 @@ func TestQuorumSurvivesRepeatedMinorityFailures(t *testing.T) {
 	pods := []*redislock.Locker{openQuorum(t, addrs, defaultTimeout), openQuorum(t, addrs, defaultTimeout), openQuorum(t, addrs, defaultTimeout)}
 	w := startLoad(t, ttl, []string{"a", "b"}, pods...)
 	w.awaitServed()
+
 	for minute, round := time.Now(), 0; time.Since(minute) < time.Minute; round++ {
 		i, j := round%5, (round+2)%5
 		switch round % 4 {
@@ -156,6 +164,7 @@ func TestQuorumSurvivesRepeatedMinorityFailures(t *testing.T) {
 			proxies[i].Refuse(true)
 			proxies[j].CutAll()
 		}
+
 		pause(500 * time.Millisecond)
 		for _, proxy := range proxies {
 			proxy.BlackHole(false)
@@ -163,9 +172,11 @@ func TestQuorumSurvivesRepeatedMinorityFailures(t *testing.T) {
 			proxy.Delay(0)
 			proxy.Refuse(false)
 		}
+
 		pause(2 * ttl) // a restarted master votes again after this time
 		w.awaitServed()
 	}
+
 	w.end(nil)
 	require.NoError(t, errors.Join(w.down...))
 }
@@ -182,9 +193,11 @@ func TestClusterDetectsAFailoverAfterClosingAnOldMaster(t *testing.T) {
 		lease := acquire(t, peer, key, lock.Options{TTL: ttl})
 		waiter := acquireKeyLater(t.Context(), l, key, lock.Options{TTL: ttl, Wait: patience})
 		awaitKeyQueued(t, old, key, 1) // l is now subscribed on this master
+
 		release(t, lease)
 		release(t, requireGranted(t, waiter, soon))
 		requireReplicated(t, old)
+
 		old.Kill()
 		cluster.AwaitOwner(key, old)
 		release(t, acquireAfterRecovery(t, l, key, ttl))
@@ -249,6 +262,7 @@ func TestStorm(t *testing.T) {
 				locks = append(locks, open(t, dialPool(t, b.proxy.Addr(), poolSize), redislock.WithHandoff([]int{16, 1, 16}[i]), defaultTimeout))
 			}
 			b.proxy.Delay(2 * time.Millisecond)
+
 			ctx, stop := context.WithTimeout(t.Context(), duration)
 			defer stop()
 			h := &holders{now: make(map[string]lock.Lease), fences: make(map[string]uint64)}
@@ -260,6 +274,7 @@ func TestStorm(t *testing.T) {
 					}
 				})
 			}
+
 			for f.begin != nil && ctx.Err() == nil {
 				f.begin(t, b)
 				if f.over != nil {
@@ -269,6 +284,7 @@ func TestStorm(t *testing.T) {
 				pause(rand.N(300 * time.Millisecond))
 			}
 			all.Wait()
+
 			t.Logf("%d served", h.served)
 			require.NotZero(t, h.served)
 			require.EventuallyWithT(t, func(c *assert.CollectT) { // calls that got no reply are cleaned up
@@ -284,11 +300,13 @@ func (h *holders) runCaller(t *testing.T, l lock.Locker, caller int) {
 	if rand.N(4) == 0 {
 		key = fmt.Sprint("own", caller)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	if rand.N(4) == 0 {
 		defer time.AfterFunc(rand.N(200*time.Millisecond), cancel).Stop()
 	}
+
 	wait := time.Duration(rand.N(5)) * 150 * time.Millisecond
 	start := time.Now()
 	lease, err := l.Acquire(ctx, key, lock.Options{TTL: 2 * time.Second, Wait: wait})
@@ -296,6 +314,7 @@ func (h *holders) runCaller(t *testing.T, l lock.Locker, caller int) {
 	if err != nil {
 		return
 	}
+
 	h.enter(t, lease)
 	select {
 	case <-time.After(rand.N(10 * time.Millisecond)):
@@ -313,6 +332,7 @@ func TestExclusionHoldsOnSlowUnreliableLinks(t *testing.T) {
 	server := redistest.Start(t)
 	minute, stop := context.WithTimeout(t.Context(), time.Minute)
 	defer stop()
+
 	var mu sync.Mutex
 	var leases []leaseLog
 	var all sync.WaitGroup
@@ -321,12 +341,14 @@ func TestExclusionHoldsOnSlowUnreliableLinks(t *testing.T) {
 		l := open(t, dial(t, proxy.Addr()), defaultTimeout)
 		proxy.Delay(30 * time.Millisecond)
 		proxy.Late("inbox:", 200*time.Millisecond)
+
 		all.Go(func() {
 			for minute.Err() == nil {
 				pause(time.Duration(200+rand.IntN(300)) * time.Millisecond)
 				proxy.CutAll()
 			}
 		})
+
 		for range 3 {
 			all.Go(func() {
 				for minute.Err() == nil {
@@ -337,12 +359,14 @@ func TestExclusionHoldsOnSlowUnreliableLinks(t *testing.T) {
 						}
 						continue
 					}
+
 					held := leaseLog{fence: lease.Fence(), start: time.Now()}
 					work := time.NewTimer(rand.N(2 * ttl))
 					select {
 					case <-work.C:
 					case <-lease.Context().Done():
 					}
+
 					held.end = time.Now()
 					mu.Lock()
 					leases = append(leases, held)
@@ -353,9 +377,11 @@ func TestExclusionHoldsOnSlowUnreliableLinks(t *testing.T) {
 		}
 	}
 	all.Wait()
+
 	t.Logf("%d leases", len(leases))
 	// Most acquires fail, because the handshake of a new connection takes longer than the TTL.
 	require.Greater(t, len(leases), 15)
+
 	slices.SortFunc(leases, func(a, b leaseLog) int { return a.start.Compare(b.start) })
 	// A busy machine can take this long to wake a holder whose lease has ended.
 	const wakeDelay = ttl / 4

@@ -34,6 +34,7 @@ func TestClusterConformance(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	cluster := redistest.StartCluster(t)
 	locktest.Run(t, func(t *testing.T) locktest.Fixture {
 		proxied := proxiesOf(t, cluster.Addrs()...)
@@ -53,6 +54,7 @@ func TestSentinelConformance(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	sentinel := redistest.StartSentinel(t)
 	locktest.Run(t, func(t *testing.T) locktest.Fixture {
 		proxied := sentinelProxies(t, sentinel)
@@ -72,6 +74,7 @@ func TestQuorumConformance(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	servers := redistest.StartMasters(t, 5)
 	locktest.Run(t, func(t *testing.T) locktest.Fixture {
 		proxies := make(proxySet)
@@ -80,6 +83,7 @@ func TestQuorumConformance(t *testing.T) {
 			proxies[s.Addr()] = redistest.NewProxy(t, s.Addr())
 			proxied = append(proxied, proxies[s.Addr()].Addr())
 		}
+
 		return locktest.Fixture{
 			Locker: openQuorum(t, proxied, conformanceTimeout(t)),
 			Peer:   openQuorum(t, addrsOf(servers), conformanceTimeout(t)),
@@ -135,17 +139,21 @@ func TestOnlyTheFirstCallOfAnOutageIsSlowOnSentinelAndCluster(t *testing.T) {
 		for _, key := range []string{"first", "key"} { // on two different masters of the Cluster
 			release(t, acquire(t, l, key, lock.Options{}))
 		}
+
 		proxied.blackHole(true)
 		requireAcquireFails(t, l, "key", lock.Options{}) // the first call to each master is slow
 		requireOutage(t, l)
+
 		proxied.blackHole(false)
 		awaitAcquire(t, l, "key", lock.Options{TTL: outageTTL, Wait: patience}, 2*time.Second)
 	}
+
 	t.Run("sentinel", func(t *testing.T) {
 		sentinel := redistest.StartSentinel(t)
 		proxied := sentinelProxies(t, sentinel)
 		check(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = proxied.dial }), proxied)
 	})
+
 	t.Run("cluster", func(t *testing.T) {
 		cluster := redistest.StartCluster(t)
 		proxied := proxiesOf(t, cluster.Addrs()...)
@@ -159,13 +167,16 @@ func TestCloseDuringAnOutageReturnsInTime(t *testing.T) {
 	b := startBackend(t)
 	single, err := redislock.New(dial(t, b.proxy.Addr()), discardEvents)
 	require.NoError(t, err)
+
 	cluster := redistest.StartCluster(t)
 	proxied := proxiesOf(t, cluster.Addrs()...)
 	many, err := redislock.New(cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = proxied.dial }), discardEvents)
 	require.NoError(t, err)
+
 	for _, l := range []*redislock.Locker{single, many} {
 		acquire(t, l, "held", lock.Options{})
 	}
+
 	blackHole.begin(t, b)
 	proxied.blackHole(true)
 	for _, l := range []*redislock.Locker{single, many} {
@@ -188,12 +199,14 @@ func TestQuorumSurvivesTheLossOfTwoOfFiveMasters(t *testing.T) {
 	}
 	w := startLoad(t, ttl, []string{"a", "b", "c"}, pods...)
 	w.awaitServed()
+
 	for _, dying := range [][]*redistest.Server{servers[:2], servers[3:]} {
 		for _, s := range dying {
 			s.Kill()
 		}
 		w.requireRecovered("free", time.Now(), pods...)
 		w.awaitServed()
+
 		for _, s := range dying {
 			s.Restart()
 		}
@@ -201,6 +214,7 @@ func TestQuorumSurvivesTheLossOfTwoOfFiveMasters(t *testing.T) {
 		pause(2 * ttl) // the restarted masters vote again after this time
 		w.awaitServed()
 	}
+
 	w.end(nil)
 	for key, all := range w.leases {
 		for _, held := range all {
@@ -217,14 +231,17 @@ func TestQuorumLockTakesThreeCommandsPerServer(t *testing.T) {
 	t.Parallel()
 	servers := redistest.StartMasters(t, 5)
 	l := openQuorum(t, addrsOf(servers))
+
 	// Servers outside the majority can reply after the call has returned.
 	awaitCalls := func(command string, want int64) {
 		for i, s := range servers {
 			require.Eventually(t, func() bool { return s.Commands(command)[command] == want }, patience, time.Millisecond, "server %d", i)
 		}
 	}
+
 	release(t, acquire(t, l, "warm", lock.Options{}))
 	awaitCalls("eval", 3)
+
 	var before []int64
 	var monitors []*redistest.Monitor
 	for _, s := range servers {
@@ -232,6 +249,7 @@ func TestQuorumLockTakesThreeCommandsPerServer(t *testing.T) {
 		monitors = append(monitors, s.Monitor(t))
 	}
 	require.Equal(t, slices.Repeat(before[:1], len(servers)), before)
+
 	const pairs = 5
 	for i := range int64(pairs) {
 		lease := acquire(t, l, "key", lock.Options{})
@@ -239,6 +257,7 @@ func TestQuorumLockTakesThreeCommandsPerServer(t *testing.T) {
 		release(t, lease)
 		awaitCalls("evalsha", before[0]+3*i+3)
 	}
+
 	for i, m := range monitors {
 		require.Len(t, m.Stop().TopLevel().Named("evalsha", "eval"), 3*pairs, fmt.Sprint("server ", i))
 		// A tombstone remains if the process had not read a reply before it released.

@@ -38,9 +38,11 @@ func BenchmarkReplay(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer func() { _ = locks.Close() }()
+
 	for _, size := range sizes {
 		body := make([]byte, size)
 		_, _ = rand.Read(body)
+
 		b.Run(fmt.Sprintf("redis/%dKiB/bare", size>>10), func(b *testing.B) {
 			if err := client.Set(b.Context(), "bare", body, time.Hour).Err(); err != nil {
 				b.Fatal(err)
@@ -50,6 +52,7 @@ func BenchmarkReplay(b *testing.B) {
 		b.Run(fmt.Sprintf("redis/%dKiB/replay", size>>10), func(b *testing.B) {
 			request(b, guarded(locks, replay.New(locks, time.Hour), body), sameKey(size))
 		})
+
 		b.Run(fmt.Sprintf("memory/%dKiB/bare", size>>10), func(b *testing.B) { request(b, mapped(body, sameKey(size)), sameKey(size)) })
 		b.Run(fmt.Sprintf("memory/%dKiB/replay", size>>10), func(b *testing.B) {
 			request(b, guarded(memlock.New(), replay.New(nil, time.Hour), body), sameKey(size))
@@ -197,6 +200,7 @@ func mapped(body []byte, key func() string) http.Handler {
 		mu.RLock()
 		body, ok := responses[r.Header.Get("X-User")+" "+r.Header.Get("Idempotency-Key")]
 		mu.RUnlock()
+
 		if !ok {
 			http.NotFound(w, r)
 			return
@@ -210,6 +214,7 @@ func mapped(body []byte, key func() string) http.Handler {
 func request(b *testing.B, h http.Handler, key func() string) {
 	srv := httptest.NewServer(h)
 	defer srv.Close()
+
 	send := func() {
 		r, err := http.NewRequest(http.MethodPost, srv.URL, strings.NewReader(`{"prompt":"hello"}`))
 		if err != nil {
@@ -217,6 +222,7 @@ func request(b *testing.B, h http.Handler, key func() string) {
 		}
 		r.Header.Set("X-User", "u")
 		r.Header.Set("Idempotency-Key", key())
+
 		resp, err := srv.Client().Do(r)
 		if err != nil {
 			b.Fatal(err)
@@ -226,6 +232,7 @@ func request(b *testing.B, h http.Handler, key func() string) {
 		}
 		_ = resp.Body.Close()
 	}
+
 	send()
 	b.ReportAllocs()
 	for b.Loop() {

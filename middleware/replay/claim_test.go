@@ -51,6 +51,7 @@ func TestRecordWrittenBetweenLookupAndClaimIsReplayed(t *testing.T) {
 				p.recorder = recorder
 				s := serve(t, p)
 				recorder.do = func() { s.get(key("k")) }
+
 				a := s.get(key("k"))
 				require.True(t, a.replayed())
 				require.Equal(t, "run 1 of ", a.Text)
@@ -80,6 +81,7 @@ func TestAbortedReplayDuringClaimIsReported(t *testing.T) {
 		},
 	})
 	recorder.do = func() { s.get(key("k")) }
+
 	a := s.send(key("k"), set("X-Stainless-Fails", "yes")) // The fingerprint ignores this header.
 	require.Error(t, a.Err, "the client must see that the response is incomplete")
 	require.ErrorIs(t, guardtest.Await[lock.Replayed](t, &s.seen).Err, middleware.ErrBrokenOff)
@@ -114,10 +116,12 @@ func TestDisconnectBeforeTheHandlerStartsAllowsARetry(t *testing.T) {
 							<-r.Context().Done() // With join, the shared context is cancelled after the client's context.
 						}
 					}
+
 					recorder := &claimHookRecorder{replay.New(nil, time.Minute, replay.WithDetach(detach)), disconnect, nothing}
 					if late {
 						recorder.before, recorder.after = recorder.after, recorder.before
 					}
+
 					p := setup{handler: counting(), recorder: recorder}
 					if joined {
 						p.guard = append(p.guard, middleware.WithJoin(join.New(nil)))
@@ -129,8 +133,10 @@ func TestDisconnectBeforeTheHandlerStartsAllowsARetry(t *testing.T) {
 						})
 					}
 					s := serve(t, p)
+
 					require.Error(t, s.send(key("k"), in(ctx)).Err)
 					s.free()
+
 					recorder.before, recorder.after = nothing, nothing
 					a := s.get(key("k"))
 					require.Equal(t, http.StatusOK, a.StatusCode, a.Text)
@@ -151,13 +157,16 @@ func TestRetryThatCannotJoinIsRejectedAsInProgress(t *testing.T) {
 	p := setup{locks: locks, handler: gate.Before(guardtest.Nothing)}
 	p.guard = []middleware.Option{middleware.WithJoin(join.New(nil)), middleware.WithWait(100 * time.Millisecond)}
 	s := serve(t, p)
+
 	first := make(chan answer, 1)
 	go func() { first <- s.send(key("k")) }()
 	<-gate.Begun
+
 	p.locks = sitetest.OpenLocks(t, server)
 	p.guard[0] = middleware.WithJoin(join.New(nil))
 	other := serve(t, p)
 	requireDenied(t, other.get(key("k")), http.StatusConflict, middleware.InProgress, false)
+
 	gate.Open()
 	require.Equal(t, http.StatusOK, (<-first).StatusCode)
 	require.True(t, other.get(key("k")).replayed())
@@ -179,6 +188,7 @@ func TestHijackedConnectionLeavesOutcomeUnknown(t *testing.T) {
 	} {
 		for _, opts := range [][]replay.Option{nil, {all}} {
 			s := serve(t, setup{handler: handler, opts: opts})
+
 			s.send(key("k"))
 			s.free()
 			requireDenied(t, s.get(key("k")), http.StatusConflict, middleware.OutcomeUnknown, true)
@@ -196,6 +206,7 @@ func TestPanickingHookLeavesOutcomeUnknown(t *testing.T) {
 			s.send(key("k"))
 			s.free()
 			requireDenied(t, s.get(key("k")), http.StatusConflict, middleware.OutcomeUnknown, true)
+
 			time.Sleep(time.Second + time.Millisecond)
 			s.send(key("k"))
 			require.EqualValues(t, 2, s.runs.Load(), name)
@@ -225,6 +236,7 @@ func TestFailedWrites(t *testing.T) {
 		require.True(t, a.replayed())
 		require.Equal(t, "one two three", a.Text)
 	}
+
 	for name, tt := range map[string]struct {
 		changes []change
 		detach  time.Duration
@@ -254,6 +266,7 @@ func TestFailedWrites(t *testing.T) {
 					}
 				},
 			})
+
 			first := s.send(tt.changes...)
 			require.Equal(t, tt.detach > 0 || !tt.flushes, first.Err != nil, "the response must be aborted only if the handler did not see the write error")
 			tt.check(s.send(tt.changes...))
@@ -290,14 +303,17 @@ func TestRetryDoesNotInterruptItsFirstAttempt(t *testing.T) {
 	})
 	finish := sync.OnceFunc(func() { close(end) })
 	t.Cleanup(finish)
+
 	answers := make(chan answer, 3)
 	go func() { answers <- pods[0].send(key("k")) }()
 	<-begun
+
 	for _, p := range pods {
 		before := p.acquires.Load()
 		go func() { answers <- p.send(key("k")) }()
 		require.Eventually(t, func() bool { return p.acquires.Load() > before }, patience, time.Millisecond)
 	}
+
 	finish()
 	for range 3 {
 		a := <-answers
@@ -321,17 +337,20 @@ func TestRejectedRetryInterruptsNoRequest(t *testing.T) {
 	})
 	stop := sync.OnceFunc(func() { close(stops) })
 	t.Cleanup(stop)
+
 	answers := map[string]chan answer{"a": make(chan answer, 1), "b": make(chan answer, 1), "again": make(chan answer, 1)}
 	go func() { answers["a"] <- pods[0].send(key("a")) }()
 	require.Equal(t, "a", <-begun)
 	go func() { answers["b"] <- pods[1].send(key("b")) }()
 	<-interrupted // Request b is now waiting.
+
 	go func() { answers["again"] <- pods[0].send(key("a")) }()
 	select {
 	case a := <-answers["b"]:
 		require.Fail(t, "request b did not wait", a.Text)
 	case <-time.After(100 * time.Millisecond):
 	}
+
 	stop()
 	requireDenied(t, <-answers["a"], http.StatusConflict, middleware.Interrupted, true)
 	b := <-answers["b"]

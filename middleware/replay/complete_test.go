@@ -30,19 +30,23 @@ func TestCompletenessInEveryStack(t *testing.T) {
 	t.Parallel()
 	const chunk = `data: {"choices":[{"delta":{"content":"Hi"}}]}` + "\n\n"
 	const end = `data: {"choices":[],"usage":{"total_tokens":9}}` + "\n\ndata: [DONE]\n\n"
+
 	stream := func(text string) http.HandlerFunc {
 		return func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Content-Type", "text/event-stream")
 			_, _ = io.WriteString(w, text)
 		}
 	}
+
 	hijack := func(w http.ResponseWriter, _ *http.Request) {
 		if conn, _, err := http.NewResponseController(w).Hijack(); assert.NoError(t, err) {
 			_ = conn.Close()
 		}
 	}
+
 	hook := []replay.Option{replay.WithComplete(replay.Complete)}
 	budget := quota.New(nil, keyfuncs.Path, func(*http.Request) []quota.Limit { return []quota.Limit{quota.Tokens(9999, time.Hour)} })
+
 	for _, tt := range []struct {
 		name            string
 		setup           setup
@@ -70,11 +74,13 @@ func TestRPCStatusCodeDecidesReplay(t *testing.T) {
 	frame := func(flags byte, payload string) string {
 		return string(binary.BigEndian.AppendUint32([]byte{flags}, uint32(len(payload)))) + payload
 	}
+
 	var zipped bytes.Buffer
 	zipper := gzip.NewWriter(&zipped)
 	_, _ = io.WriteString(zipper, `{"error":{"code":"unavailable"}}`)
 	assert.NoError(t, zipper.Close())
 	message := frame(0, "") + frame(0, "grpc-status: 14")
+
 	for _, tt := range []struct {
 		name, protocol, body, field, code string
 		replayed                          bool
@@ -97,6 +103,7 @@ func TestRPCStatusCodeDecidesReplay(t *testing.T) {
 				w.Header().Set(tt.field, tt.code)
 			}
 		}})
+
 		s.get(key("k"))
 		retry := s.get(key("k"))
 		assert.Equal(t, http.StatusOK, retry.StatusCode, tt.name)
@@ -112,6 +119,7 @@ func TestIncompleteResponseIsNotReplayed(t *testing.T) {
 			fmt.Fprint(w, text)
 		}
 	}
+
 	tests := []struct {
 		name    string
 		handler http.HandlerFunc
@@ -129,15 +137,18 @@ func TestIncompleteResponseIsNotReplayed(t *testing.T) {
 		{"no finish_reason", events("data: {\"choices\":[{\"index\":0,\"finish_reason\":null}]}\n\ndata: [DONE]\n\n")},
 		{"an error", events("data: {\"error\":{\"message\":\"upstream\"}}\n\n")},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			eachProtocol(t, func(t *testing.T, p setup) {
 				p.handler = tt.handler
 				s := serve(t, p)
+
 				s.send(key("k"))
 				s.free()
 				requireDenied(t, s.get(key("k")), http.StatusConflict, middleware.CutShort, true)
 				s.requireRuns(1)
+
 				p.opts = []replay.Option{replay.WithRepeatable()}
 				s = serve(t, p)
 				s.send(key("k"))
@@ -222,6 +233,7 @@ func TestCancelledHandlerDoesNotRunAgain(t *testing.T) {
 				<-r.Context().Done()
 			},
 		})
+
 		a := s.send(key("k"))
 		require.True(t, a.Err != nil || a.StatusCode == http.StatusGatewayTimeout)
 		s.free()
@@ -240,6 +252,7 @@ func TestRetryAfterADisconnectGetsTheResponse(t *testing.T) {
 					if joined {
 						p.guard = append(p.guard, middleware.WithJoin(join.New(p.locks)))
 					}
+
 					begun, left := make(chan struct{}), make(chan struct{})
 					p.handler = func(w http.ResponseWriter, r *http.Request) {
 						fmt.Fprint(w, "begun ")
@@ -257,6 +270,7 @@ func TestRetryAfterADisconnectGetsTheResponse(t *testing.T) {
 						fmt.Fprint(w, "end")
 					}
 					s := serve(t, p)
+
 					ctx, disconnect := context.WithCancel(t.Context())
 					gone := make(chan struct{})
 					go func() {
@@ -267,12 +281,14 @@ func TestRetryAfterADisconnectGetsTheResponse(t *testing.T) {
 					disconnect()
 					<-gone
 					close(left)
+
 					var a answer
 					require.Eventually(t, func() bool {
 						a = s.get(key("k"))
 						return a.StatusCode == 200
 					}, patience, 5*time.Millisecond, "%v", &a)
 					require.True(t, strings.HasPrefix(a.Text, "begun x") && strings.HasSuffix(a.Text, "xend"), "%d bytes", len(a.Text))
+
 					s.free()
 					require.True(t, s.get(key("k")).replayed())
 					s.requireRuns(1)
@@ -294,6 +310,7 @@ func TestDetachIsBounded(t *testing.T) {
 						if joined {
 							p.guard = append(p.guard, middleware.WithJoin(join.New(nil)))
 						}
+
 						begun, ended, over := make(chan struct{}), make(chan struct{}), make(chan struct{})
 						p.handler = func(w http.ResponseWriter, r *http.Request) {
 							close(begun)
@@ -305,6 +322,7 @@ func TestDetachIsBounded(t *testing.T) {
 						}
 						s := serve(t, p)
 						t.Cleanup(func() { close(over) })
+
 						ctx, disconnect := context.WithCancel(t.Context())
 						changes := []change{key("k"), in(ctx)}
 						if most == time.Hour {
@@ -312,6 +330,7 @@ func TestDetachIsBounded(t *testing.T) {
 						}
 						go s.send(changes...)
 						<-begun
+
 						start := time.Now()
 						disconnect()
 						select {
@@ -319,6 +338,7 @@ func TestDetachIsBounded(t *testing.T) {
 						case <-time.After(patience):
 							require.Fail(t, "the handler was not cancelled")
 						}
+
 						if most < time.Hour {
 							require.Equal(t, most, time.Since(start))
 							s.free()
@@ -347,6 +367,7 @@ func TestDetachedHandlersEndWithTheServer(t *testing.T) {
 			why <- context.Cause(r.Context())
 		},
 	})
+
 	go s.send(key("k"))
 	<-begun
 	stop(stopped)

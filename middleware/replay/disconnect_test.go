@@ -47,6 +47,7 @@ func TestWriteFailsAfterADisconnectUnlessTheResponseIsRecorded(t *testing.T) {
 			defer disconnect()
 			guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithReplay(replay.New(nil, time.Minute, unkeyed...)))
 			r, retry := httptest.NewRequest(http.MethodPost, "/", nil), httptest.NewRecorder()
+
 			guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 				if tt.late {
 					disconnect()
@@ -57,6 +58,7 @@ func TestWriteFailsAfterADisconnectUnlessTheResponseIsRecorded(t *testing.T) {
 				_, err := io.WriteString(w, "{}")
 				assert.Equal(t, tt.recorded, err == nil, "success of the write")
 			})).ServeHTTP(disconnectedWriter{httptest.NewRecorder()}, r.WithContext(ctx))
+
 			guard(counting()).ServeHTTP(retry, r)
 			assert.Equal(t, tt.recorded, retry.Body.String() == "{}", "replay")
 		})
@@ -68,12 +70,14 @@ func TestHeadResponseIsRecordedDespiteAWriteError(t *testing.T) {
 	defer disconnect()
 	guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithReplay(replay.New(nil, time.Minute, unkeyed...)))
 	r, retry := httptest.NewRequest(http.MethodHead, "/", nil), httptest.NewRecorder()
+
 	guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(http.StatusAccepted)
 		disconnect()
 		_, err := io.WriteString(w, "ignored")
 		assert.NoError(t, err)
 	})).ServeHTTP(disconnectedWriter{httptest.NewRecorder()}, r.WithContext(ctx))
+
 	guard(counting()).ServeHTTP(retry, r)
 	assert.Equal(t, http.StatusAccepted, retry.Code)
 }
@@ -88,6 +92,7 @@ func TestLateJSONIsRecordedIfItsTypeFollowsItsStatus(t *testing.T) {
 			w.Header().Set("Content-Type", "application/json")
 			_, _ = io.WriteString(w, `{"order":7}`)
 		}))
+
 		http.TimeoutHandler(slow, time.Second, "").ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", nil))
 		retry := httptest.NewRecorder()
 		guard(counting()).ServeHTTP(retry, httptest.NewRequest(http.MethodPost, "/", nil))

@@ -45,12 +45,14 @@ func ExampleRecorder_Resolve() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	var operationID string // in production: from the log
 	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithReplay(recorder))
 	pay := guarded(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		operationID, _ = replay.OperationID(r.Context())
 		panic("a bug after the call to the provider")
 	}))
+
 	post := func() {
 		defer func() { _ = recover() }()
 		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/orders/42", nil)
@@ -58,6 +60,7 @@ func ExampleRecorder_Resolve() {
 		pay.ServeHTTP(w, r)
 		fmt.Println(w.Code)
 	}
+
 	post() // panics
 	post()
 

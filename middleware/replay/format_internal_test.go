@@ -118,6 +118,7 @@ func TestGoldenRecords(t *testing.T) {
 	for name, want := range golden {
 		require.Equal(t, want, hex.EncodeToString([]byte(examples()[name].encode())), name)
 	}
+
 	// The compressed bytes may change with the encoder's version, but old records must stay
 	// readable.
 	const compressed = "0172057072696e74c80100000000000001801028b52ffd640007850000406162636465666768015408032ef52f7cab565b"
@@ -144,6 +145,7 @@ func TestEncodingIsIndependentOfHeaderOrder(t *testing.T) {
 		}
 		deleted := []string{"A", "B", "C"}
 		rand.Shuffle(len(deleted), func(i, j int) { deleted[i], deleted[j] = deleted[j], deleted[i] })
+
 		data := (&record{state: kept, response: response{status: 200, header: transcript.ChangesOf(h, h, deleted), trailer: h}}).encode()
 		if first == "" {
 			first = data
@@ -169,17 +171,20 @@ func TestMalformedRecordsAreRejected(t *testing.T) {
 	response := func(status, length, flushes, coding, size, body string) string {
 		return "\x01r\x00" + status + length + "\x00\x00\x00\x00" + flushes + coding + size + body
 	}
+
 	frame := func(body string, opts ...zstd.EOption) string {
 		e, err := zstd.NewWriter(nil, opts...)
 		require.NoError(t, err)
 		defer e.Close()
 		return string(e.EncodeAll([]byte(body), nil))
 	}
+
 	const ok, huge = "\xc8\x01", "\xff\xff\xff\xff\x7f"
 	zeros := strings.Repeat("\x00", 2000)
 	good, err := load(response(ok, "\x00", "\x01\x02", "\x00", "\x02", "hi"))
 	require.NoError(t, err)
 	require.Equal(t, "hi", good.body.text())
+
 	good, err = load(response(ok, "\x00", "\x00", "\x01", "\xd0\x0f", frame(zeros)))
 	require.NoError(t, err)
 	require.Equal(t, zeros, good.body.text())
@@ -215,6 +220,7 @@ func TestMalformedRecordsAreRejected(t *testing.T) {
 		{"frame smaller than declared", response(ok, "\x00", "\x00", "\x01", "\xd1\x0f", frame(zeros)), errFormat},
 		{"two frames", response(ok, "\x00", "\x00", "\x01", "\xd0\x0f", frame(zeros)+frame(zeros)), errFormat},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			rec, err := load(tt.data)
@@ -233,11 +239,13 @@ func TestDecodeIsBounded(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	e, err := zstd.NewWriter(nil)
 	require.NoError(t, err)
 	defer e.Close()
 	bomb := string(e.EncodeAll(make([]byte, blocks.MaxBody+1), nil))
 	header := "\x01r\x00\xc8\x01\x00\x00\x00\x00\x00\x00\x01"
+
 	for name, data := range map[string]string{
 		"huge list length":              "\x01r\x00\xc8\x01\x00\x00\x00\xff\xff\xff\xff\x0f",
 		"body larger than declared":     header + "\x02" + bomb,
@@ -278,6 +286,7 @@ func TestCompressionIsConcurrent(t *testing.T) {
 			done <- err
 		}()
 	}
+
 	for range 8 {
 		require.NoError(t, <-done)
 	}
@@ -298,6 +307,7 @@ func draw(t *rapid.T) *record {
 		}
 		return h
 	})
+
 	rec := &record{work: anything.Draw(t, "print"), state: rapid.SampledFrom([]state{claimed, kept, tombstone}).Draw(t, "state")}
 	switch rec.state {
 	case tombstone:
@@ -325,12 +335,14 @@ func TestAnyRecordRoundTrips(t *testing.T) {
 		got, err := load(data)
 		require.NoError(t, err)
 		require.Equal(t, rec.state, got.state)
+
 		set, added, deleted := rec.header.Parts()
 		gotSet, gotAdded, gotDeleted := got.header.Parts()
 		require.Equal(t, []http.Header{set, added, rec.trailer}, []http.Header{gotSet, gotAdded, got.trailer})
 		require.ElementsMatch(t, deleted, gotDeleted)
 		rec.header, got.header = transcript.Changes{}, transcript.Changes{}
 		requireEqual(t, *rec, *got)
+
 		cut := rapid.IntRange(0, len(data)-1).Draw(t, "cut")
 		_, err = load(data[:cut])
 		require.Error(t, err)
@@ -343,12 +355,14 @@ func FuzzDecode(f *testing.F) {
 		f.Add([]byte(rec.encode()))
 	}
 	f.Add([]byte("\x02"))
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		rec, err := load(string(data))
 		if err != nil {
 			require.Nil(t, rec)
 			return
 		}
+
 		require.LessOrEqual(t, blocks.Len(rec.body), blocks.MaxBody)
 		again, err := load(rec.encode())
 		require.NoError(t, err)
@@ -364,6 +378,7 @@ func BenchmarkRecord(b *testing.B) {
 	} {
 		rec := &record{work: strings.Repeat("p", 32), state: kept, response: response{status: 200, length: -1, header: header, body: flushed(body.text)}}
 		data := rec.encode()
+
 		b.Run("encode/"+body.name, func(b *testing.B) {
 			b.ReportAllocs()
 			b.SetBytes(int64(len(body.text)))
@@ -371,6 +386,7 @@ func BenchmarkRecord(b *testing.B) {
 				rec.encode()
 			}
 		})
+
 		b.Run("decode/"+body.name, func(b *testing.B) {
 			b.ReportAllocs()
 			b.SetBytes(int64(len(body.text)))
@@ -397,6 +413,7 @@ func TestStoredHeaderOmitsTransientHeaders(t *testing.T) {
 		"Content-Type", "Content-Encoding", "Content-Location", "Location", "ETag", "Last-Modified", "Vary", "Cache-Control",
 		"Link", "Trailer", "Strict-Transport-Security", "Retry-After", "X-Request-Cost", "Access", "Idempotency-Key",
 	}
+
 	for _, written := range []func(string) string{http.CanonicalHeaderKey, strings.ToLower, strings.ToUpper} {
 		in := func(names []string) (h http.Header, deleted []string) {
 			h = make(http.Header)
@@ -406,6 +423,7 @@ func TestStoredHeaderOmitsTransientHeaders(t *testing.T) {
 			}
 			return h, deleted
 		}
+
 		all, allDeleted := in(append(left, stays...))
 		kept, keptDeleted := in(stays)
 		set, added, deleted := storedHeader(transcript.ChangesOf(all, all, allDeleted)).Parts()
@@ -440,6 +458,7 @@ func TestHeaderLinesKeepTheirOrder(t *testing.T) {
 	c := storedHeader(transcript.ChangesOf(lines, nil, nil))
 	rec, err := decode((&record{state: kept, response: response{status: 200, length: -1, header: c}}).encode())
 	require.NoError(t, err)
+
 	h := http.Header{"Link": {"</outer>"}, "X-Outer": {"1"}}
 	rec.header.Apply(h)
 	want := lines.Clone()

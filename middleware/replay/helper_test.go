@@ -60,6 +60,7 @@ func serve(t *testing.T, p setup) *site {
 	if p.recorder == nil {
 		p.recorder = replay.New(p.locks, time.Minute, p.opts...)
 	}
+
 	opts := []middleware.Option{middleware.WithReplay(p.recorder), middleware.WithWait(patience), middleware.WithObserver(s.seen.Observe)}
 	guard := httplock.New(&countingLocker{s.locks, &s.acquires}, keyfuncs.Header("X-User"), append(opts, p.guard...)...)
 	h := guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -69,6 +70,7 @@ func serve(t *testing.T, p setup) *site {
 	if p.outside != nil {
 		h = p.outside(h)
 	}
+
 	s.Server = sitetest.Serve(t, h, p.http2)
 	return s
 }

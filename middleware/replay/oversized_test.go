@@ -34,10 +34,12 @@ func TestResponsesThatRedisRefusesDoNotStopOtherRequests(t *testing.T) {
 	id := keyfuncs.Header("Idempotency-Key")
 	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: id, Resource: id}, middleware.WithObserver(seen.Observe))
 	require.NoError(t, err)
+
 	var large strings.Builder // compresses to more than 4 MiB
 	for large.Len() < 20<<20 {
 		large.WriteString(rand.Text() + `"a field that repeats in every line":0,` + "\n")
 	}
+
 	const responses = 9
 	var written sync.WaitGroup
 	srv := sitetest.Serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -49,6 +51,7 @@ func TestResponsesThatRedisRefusesDoNotStopOtherRequests(t *testing.T) {
 			}
 		}))
 	}), false)
+
 	post := func(id string) sitetest.Answer {
 		return sitetest.Post(srv.Client(), srv.URL, sitetest.Set("Idempotency-Key", id))
 	}
@@ -59,6 +62,7 @@ func TestResponsesThatRedisRefusesDoNotStopOtherRequests(t *testing.T) {
 		clients.Go(func() { assert.Equal(t, large.Len(), len(post("large"+strconv.Itoa(i)).Text)) })
 	}
 	clients.Wait()
+
 	var slowest time.Duration
 	for start := time.Now(); len(guardtest.Of[lock.Unprotected](&seen)) < responses; time.Sleep(20 * time.Millisecond) {
 		require.Less(t, time.Since(start), testkit.LongTimeout)
@@ -67,6 +71,7 @@ func TestResponsesThatRedisRefusesDoNotStopOtherRequests(t *testing.T) {
 		slowest = max(slowest, time.Since(sent))
 	}
 	t.Log("slowest small payment:", slowest)
+
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
 		assert.Contains(c, post("large0").Text, string(middleware.ResponseTooLarge))
 	}, patience, 20*time.Millisecond)

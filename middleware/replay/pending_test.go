@@ -50,6 +50,7 @@ func TestCloseReportsAResultThatItGivesUp(t *testing.T) {
 			link.Cut()
 			io.WriteString(w, "paid")
 		}})
+
 		require.Equal(t, "paid", s.get(key("k")).Text)
 		require.NoError(t, locks.Close())
 		require.Equal(t, "replay/result_lost", s.seen.Problems())
@@ -87,6 +88,7 @@ func TestRetryIsInProgressWhileTheResultIsPending(t *testing.T) {
 				locks: locks, recorder: replay.NewWithStore(store, time.Minute),
 				handler: func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(status) },
 			})
+
 			require.Equal(t, status, s.get(key("k")).StatusCode)
 			requireDenied(t, s.get(key("k")), http.StatusConflict, middleware.InProgress, false)
 

@@ -30,9 +30,11 @@ func TestKeyedRequestsRunAtMostOnce(t *testing.T) {
 			t.Parallel()
 			server := redistest.Start(t)
 			pods := []*pod{startPod(t, server, flags...), startPod(t, server, flags...), startPod(t, server, flags...)}
+
 			seed := uint64(time.Now().UnixNano())
 			t.Log("seed", seed)
 			random := rand.New(rand.NewPCG(seed, 0))
+
 			whole, unknown := 0, 0
 			for round := range testkit.Size(4, 40) {
 				key := fmt.Sprint("k", round)
@@ -47,6 +49,7 @@ func TestKeyedRequestsRunAtMostOnce(t *testing.T) {
 					require.Zero(t, rejected, "%s: the process that ran it is alive", key)
 				}
 			}
+
 			t.Logf("%d complete responses, %d unknown outcomes", whole, unknown)
 			require.NotZero(t, whole)
 			require.NotZero(t, unknown)
@@ -66,6 +69,7 @@ func tally(t *testing.T, answers []answer) (whole, unknown int) {
 			require.Equal(t, body, a.Text, "responses for one Idempotency-Key differ")
 			continue
 		}
+
 		requireDenied(t, a, http.StatusConflict, middleware.OutcomeUnknown, true)
 		unknown++
 	}
@@ -92,12 +96,14 @@ func runRound(t *testing.T, pods []*pod, key string, random *rand.Rand, killed v
 	for i, p := range pods {
 		before[i] = ended(p)
 	}
+
 	all := newFleet(pods)
 	var requests sync.WaitGroup
 	for i := range clients {
 		own := rand.New(rand.NewPCG(random.Uint64(), 0))
 		requests.Go(func() { answers[i] = all.retryUntilFinal(t, "name", key, work, own) })
 	}
+
 	dies := random.IntN(len(pods))
 	if killed == anyPod {
 		time.Sleep(time.Duration(random.IntN(300)) * time.Millisecond)
@@ -110,11 +116,13 @@ func runRound(t *testing.T, pods []*pod, key string, random *rand.Rand, killed v
 	if killed == bystander {
 		dies = (dies + 1) % len(pods)
 	}
+
 	pods[dies].Kill()
 	requests.Wait()
 	for i, p := range pods {
 		survived = survived || i != dies && ended(p) > before[i]
 	}
+
 	pods[dies].Restart()
 	pods[dies].listening()
 	return answers, survived
@@ -183,6 +191,7 @@ func (f *fleet) retryUntilFinal(t *testing.T, name, key string, work time.Durati
 		}
 		a := f.any(random).post(ctx, name, key, work)
 		disconnect()
+
 		if a.Err == nil && (a.StatusCode != http.StatusConflict || a.Header.Get("X-Should-Retry") == "false") {
 			return a
 		}
@@ -201,9 +210,11 @@ func TestRollingRestart(t *testing.T) {
 				t.Parallel()
 				server := redistest.Start(t)
 				pods := []*pod{startPod(t, server, flags...), startPod(t, server, flags...), startPod(t, server, flags...)}
+
 				seed := uint64(time.Now().UnixNano())
 				t.Log("seed", seed)
 				random := rand.New(rand.NewPCG(seed, 0))
+
 				all, replaced := newFleet(pods), make(chan struct{})
 				const users, duplicates = 6, 3
 				answers := make([]map[string][]answer, users) // by key
@@ -212,6 +223,7 @@ func TestRollingRestart(t *testing.T) {
 					own := rand.New(rand.NewPCG(random.Uint64(), 0))
 					senders.Go(func() { answers[u] = all.sendUntil(t, fmt.Sprint("user", u), duplicates, own, replaced) })
 				}
+
 				for i, p := range pods {
 					p.WaitFor("start ")
 					if stop == "SIGTERM" {
@@ -224,11 +236,13 @@ func TestRollingRestart(t *testing.T) {
 					p.listening()
 					all.set(i, p.url)
 				}
+
 				for _, p := range pods {
 					p.WaitFor("start ") // the new ones, too
 				}
 				close(replaced)
 				senders.Wait()
+
 				keys, whole, unknown := 0, 0, 0
 				for _, of := range answers {
 					for key, got := range of {
@@ -240,6 +254,7 @@ func TestRollingRestart(t *testing.T) {
 						keys, whole, unknown = keys+1, whole+served, unknown+rejected
 					}
 				}
+
 				t.Logf("%d Idempotency-Keys, %d complete responses, %d unknown outcomes", keys, whole, unknown)
 				require.NotZero(t, whole)
 				if stop == "SIGTERM" {
@@ -260,6 +275,7 @@ func (f *fleet) sendUntil(t *testing.T, name string, duplicates int, random *ran
 			return all
 		default:
 		}
+
 		key, answers := fmt.Sprint(name, "-", n), make([]answer, duplicates)
 		var requests sync.WaitGroup
 		for i := range answers {

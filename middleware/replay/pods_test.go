@@ -83,11 +83,13 @@ func TestKilledPodLeavesOutcomeUnknown(t *testing.T) {
 			t.Parallel()
 			server := redistest.Start(t)
 			dies, other := startPod(t, server, flags...), startPod(t, server, flags...)
+
 			go dies.post(t.Context(), "name", "k", time.Second)
 			dies.WaitFor("start ")
 			if len(flags) == 0 {
 				requireDenied(t, other.post(t.Context(), "name", "k", time.Second), http.StatusConflict, middleware.InProgress, false)
 			}
+
 			dies.Kill()
 			a := other.postUntilFinal(t, "name", "k", time.Second)
 			if strings.Contains(fmt.Sprint(flags), "repeatable") {
@@ -97,6 +99,7 @@ func TestKilledPodLeavesOutcomeUnknown(t *testing.T) {
 				return
 			}
 			requireDenied(t, a, http.StatusConflict, middleware.OutcomeUnknown, true)
+
 			dies.Restart()
 			dies.listening()
 			requireDenied(t, dies.post(t.Context(), "name", "k", time.Second), http.StatusConflict, middleware.OutcomeUnknown, true)
@@ -120,22 +123,26 @@ func TestPausedHolderCannotOverwriteANewerRecord(t *testing.T) {
 				flags = append(flags, "-repeatable")
 			}
 			stopped, other := startPod(t, server, flags...), startPod(t, server, flags...)
+
 			first := make(chan answer, 1)
 			go func() { first <- stopped.post(t.Context(), "name", "k", work) }()
 			line := stopped.WaitFor("start ")
 			stopped.Pause()
+
 			recorded := other.postUntilFinal(t, "name", "k", work)
 			if repeatable {
 				require.Equal(t, http.StatusOK, recorded.StatusCode, recorded.Text)
 			} else {
 				requireDenied(t, recorded, http.StatusConflict, middleware.OutcomeUnknown, true)
 			}
+
 			stopped.Resume()
 			stopped.WaitFor("end ")
 			late := <-first
 			require.NoError(t, late.Err)
 			require.Contains(t, line, strings.TrimSpace(late.Text), "the paused holder must send its own response")
 			stopped.WaitFor("released ")
+
 			want, runs := late.Text, 1
 			if repeatable {
 				want, runs = recorded.Text, 2

@@ -39,10 +39,12 @@ func TestPrivateResponseIsReplayedOnlyToItsCaller(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := serve(t, setup{handler: tt.handler, opts: tt.opts, guard: tt.guard})
+
 			s.get(set("User-Agent", "ann"))
 			again := s.get(set("User-Agent", "ann"))
 			require.Equal(t, tt.replayed, again.replayed())
 			require.Empty(t, again.Cookies())
+
 			require.False(t, s.get(set("User-Agent", "bob")).replayed())
 			if tt.replayed {
 				require.Empty(t, s.seen.Problems())

@@ -33,12 +33,14 @@ func TestIdempotencyKeyIsParsed(t *testing.T) {
 	require.Equal(t, "run 1 of ", s.get(key("same")).Text)
 	require.True(t, s.get(key(`"same"`)).replayed(), "quoted and bare are the same")
 	require.False(t, s.get(key(`"same\""`)).replayed())
+
 	for _, bad := range [][]string{{""}, {`"open`}, {"a", "a"}} {
 		a := s.get(func(r *http.Request) { r.Header["Idempotency-Key"] = bad })
 		requireDenied(t, a, http.StatusBadRequest, middleware.BadIdempotencyKey, false)
 		require.Contains(t, a.Text, "Idempotency-Key", bad)
 	}
 	s.requireRuns(2)
+
 	s.get()
 	s.get()
 	s.requireRuns(4) // Requests without an Idempotency-Key are not replayed.
@@ -64,14 +66,17 @@ func TestIdempotencyKeysAreScoped(t *testing.T) {
 	locks, _ := openLocks(t)
 	s := serve(t, setup{handler: counting(), locks: locks})
 	require.Equal(t, "run 1 of a", s.get(key("k"), body("a")).Text)
+
 	for i, other := range []change{as("another"), path("/other"), method(http.MethodPut)} {
 		a := s.get(key("k"), body("a"), other)
 		require.False(t, a.replayed())
 		require.Equal(t, fmt.Sprintf("run %d of a", i+2), a.Text)
 	}
+
 	for _, other := range []change{body("b"), body(""), set("Authorization", "else"), func(r *http.Request) { r.URL.RawQuery = "q" }} {
 		requireDenied(t, s.get(key("k"), body("a"), other), http.StatusUnprocessableEntity, middleware.Reused, false)
 	}
+
 	a := s.get(key("k"), body("a"), set("X-Stainless-Retry-Count", "1"), set("X-Varnish", "2"))
 	require.True(t, a.replayed())
 	require.Equal(t, "run 1 of a", a.Text)
@@ -93,6 +98,7 @@ func TestStorableStatuses(t *testing.T) {
 		require.Equal(t, status, a.StatusCode)
 		require.Equal(t, want, a.replayed(), status)
 	}
+
 	mine := replay.WithStorable(func(r replay.Response) bool {
 		return r.Status == 503 && string(r.Body) == "mine" && r.Header.Get("X") == "y"
 	})
@@ -101,6 +107,7 @@ func TestStorableStatuses(t *testing.T) {
 		w.WriteHeader(503)
 		fmt.Fprint(w, "mine")
 	}})
+
 	s.get(key("k"))
 	require.True(t, s.get(key("k")).replayed())
 }
@@ -127,6 +134,7 @@ func TestIdenticalWaitingRequestsRunOnce(t *testing.T) {
 				if joined {
 					p.guard = append(p.guard, middleware.WithJoin(join.New(p.locks)))
 				}
+
 				gate, count := make(chan struct{}), counting()
 				p.handler = func(w http.ResponseWriter, r *http.Request) {
 					<-gate
@@ -135,6 +143,7 @@ func TestIdenticalWaitingRequestsRunOnce(t *testing.T) {
 				looked := &lookupCounter{Recorder: replay.New(p.locks, time.Minute)}
 				p.recorder = looked
 				s := serve(t, p)
+
 				lease, err := s.locks.Acquire(t.Context(), "u", lock.Options{})
 				require.NoError(t, err)
 				answers := make(chan answer, 5)
@@ -142,6 +151,7 @@ func TestIdenticalWaitingRequestsRunOnce(t *testing.T) {
 					go func() { answers <- s.send(key("k")) }()
 				}
 				require.Eventually(t, func() bool { return int(looked.n.Load()) == cap(answers) }, patience, time.Millisecond)
+
 				close(gate)
 				require.NoError(t, lease.Release(t.Context()))
 				for range cap(answers) {
@@ -167,9 +177,11 @@ func TestRetryDuringTheFirstAttemptIsRejectedImmediately(t *testing.T) {
 				p.locks = locks
 			}
 			s := serve(t, p)
+
 			first := make(chan answer, 1)
 			go func() { first <- s.send(key("k")) }()
 			<-gate.Begun
+
 			start := time.Now()
 			requireDenied(t, s.get(key("k")), http.StatusConflict, middleware.InProgress, false)
 			if redis { // on another pod
@@ -177,8 +189,10 @@ func TestRetryDuringTheFirstAttemptIsRejectedImmediately(t *testing.T) {
 				requireDenied(t, serve(t, p).get(key("k")), http.StatusConflict, middleware.InProgress, false)
 			}
 			require.Less(t, time.Since(start), patience/2, "the retries must not wait")
+
 			gate.Open()
 			require.Equal(t, "run 1 of ", (<-first).Text)
+
 			a := s.get(key("k"))
 			require.True(t, a.replayed())
 			require.Equal(t, "run 1 of ", a.Text)
@@ -197,12 +211,14 @@ func TestRequestsWithDifferentIdempotencyKeysRunSeparately(t *testing.T) {
 		defer gate.Open()
 		p.handler = gate.Before(guardtest.Nothing)
 		s := serve(t, p)
+
 		var all sync.WaitGroup
 		for _, changes := range [][]change{{key("a")}, {key("b")}, {}} {
 			all.Go(func() { assert.Equal(t, 200, s.send(changes...).StatusCode) })
 		}
 		<-gate.Begun
 		require.Eventually(t, func() bool { return s.acquires.Load() >= 3 }, patience, time.Millisecond, "the requests must not join each other")
+
 		gate.Open()
 		all.Wait()
 		s.requireRuns(3)
@@ -233,9 +249,11 @@ func TestSamePromptOfAnotherUserIsNotReplayed(t *testing.T) {
 			p.locks, p.guard = locks, []middleware.Option{middleware.WithJoin(join.New(locks))}
 		}
 		s := serve(t, p)
+
 		first := s.get(body("prompt"))
 		require.False(t, first.replayed())
 		require.True(t, s.get(body("prompt"), set("X-Varnish", "2")).replayed())
+
 		for _, other := range []change{as("another"), set("Authorization", "other"), set("X-Forwarded-For", "192.0.2.7"), body("prompt!")} {
 			a := s.get(body("prompt"), other)
 			require.False(t, a.replayed())
@@ -269,6 +287,7 @@ func TestUnkeyedUncacheableResponsesAreNotReplayed(t *testing.T) {
 		}
 		s.requireRuns(3)
 	}
+
 	for _, own := range []change{set("Range", "bytes=0-1"), set("If-None-Match", `"x"`)} {
 		s := serve(t, setup{handler: counting(), opts: unkeyed})
 		s.get(own)
@@ -285,11 +304,13 @@ func TestConcurrentUnkeyedRequestsRunOnce(t *testing.T) {
 	}})
 	unblock := sync.OnceFunc(func() { close(others) })
 	t.Cleanup(unblock)
+
 	answers := make(chan answer, 20)
 	for range cap(answers) {
 		go func() { answers <- s.send() }()
 	}
 	require.Eventually(t, func() bool { return int(s.acquires.Load()) == cap(answers) }, patience, time.Millisecond)
+
 	unblock()
 	for range cap(answers) {
 		a := <-answers
@@ -337,6 +358,7 @@ func TestLegacyWorkIsStable(t *testing.T) {
 		rest, err := middleware.Fingerprint(r, body)
 		return "ann " + rest, err
 	}
+
 	for _, tt := range []struct {
 		option middleware.Option
 		work   string

@@ -61,6 +61,7 @@ func TestConcurrentLookupsOfOneRecordAreShared(t *testing.T) {
 	locks, proxy, server := proxiedLocks(t)
 	s := serve(t, setup{locks: locks, handler: counting()})
 	s.get(key("k"))
+
 	proxy.Delay(50 * time.Millisecond) // Other requests arrive during a lookup.
 	m := server.Monitor(t)
 	const n = 200
@@ -74,6 +75,7 @@ func TestConcurrentLookupsOfOneRecordAreShared(t *testing.T) {
 	}
 	close(start)
 	all.Wait()
+
 	calls := m.Stop().TopLevel().WithoutSetUp()
 	require.Len(t, calls.Named("get"), len(calls))
 	require.Less(t, len(calls), n/2)
@@ -103,6 +105,7 @@ func TestFollowersWriteNothing(t *testing.T) {
 		go func() { answers <- other.send(key("k")) }()
 	}
 	require.Eventually(t, func() bool { return int(looked.n.Load()) == n }, patience, time.Millisecond)
+
 	gate.Open()
 	for range cap(answers) {
 		a := <-answers
@@ -110,6 +113,7 @@ func TestFollowersWriteNothing(t *testing.T) {
 		require.Equal(t, "run 1 of ", a.Text)
 	}
 	require.EqualValues(t, 1, s.runs.Load()+other.runs.Load())
+
 	writes := 0
 	for _, c := range m.Stop().InScripts() {
 		if c.Name() == "set" && strings.Contains(c.String(), ":replay:") {
@@ -138,6 +142,7 @@ func TestRequestsAreRejectedDuringAnOutage(t *testing.T) {
 	locks, proxy, _ := proxiedLocks(t)
 	s := serve(t, setup{locks: locks, handler: counting(), opts: []replay.Option{replay.WithUnkeyed(time.Minute)}})
 	require.Equal(t, "run 1 of ", s.get(key("k")).Text)
+
 	proxy.BlackHole(true)
 	for i, changes := range [][]change{{key("k")}, {key("new")}, {}} {
 		watch := testkit.StartStopwatch()
@@ -149,6 +154,7 @@ func TestRequestsAreRejectedDuringAnOutage(t *testing.T) {
 		}
 	}
 	s.requireRuns(1)
+
 	proxy.BlackHole(false)
 	require.Eventually(t, func() bool { return s.get(key("k")).replayed() }, patience, 10*time.Millisecond)
 }
@@ -206,10 +212,12 @@ func TestUnrecordedHandlerIsCancelledOnDisconnect(t *testing.T) {
 				}
 				s := serve(t, p)
 				t.Cleanup(func() { close(end) })
+
 				link.Silence()
 				ctx, leave := context.WithCancel(t.Context())
 				go s.send(key("k"), in(ctx))
 				<-begun
+
 				leave()
 				select {
 				case cause := <-ended:
@@ -226,10 +234,12 @@ func TestUnreadableRecordIsRejected(t *testing.T) {
 	locks, server := openLocks(t)
 	s := serve(t, setup{locks: locks, handler: counting()})
 	withFallback := serve(t, setup{locks: locks, handler: counting(), guard: []middleware.Option{middleware.WithFallback(memlock.New())}})
+
 	s.get(key("k"))
 	keys := server.Client().Keys(t.Context(), "*:replay:*").Val()
 	require.Len(t, keys, 1)
 	text := server.Client().Get(t.Context(), keys[0]).Val()
+
 	for _, other := range []string{"w\x02" + text[2:], "garbage", "w", "c", "c12"} {
 		require.NoError(t, server.Client().Set(t.Context(), keys[0], other, time.Minute).Err())
 		requireDenied(t, s.get(key("k")), http.StatusServiceUnavailable, middleware.Unavailable, false)
@@ -251,10 +261,12 @@ func TestRecordsExpire(t *testing.T) {
 		}
 		p.recorder = replay.New(p.locks, time.Second)
 		s := serve(t, p)
+
 		s.get(key("k"))
 		require.True(t, s.get(key("k")).replayed())
 		require.Eventually(t, func() bool { return !s.get(key("k")).replayed() }, patience, 50*time.Millisecond)
 	}
+
 	for _, k := range server.Client().Keys(t.Context(), "*").Val() {
 		require.Positive(t, server.Client().PTTL(t.Context(), k).Val(), k)
 	}

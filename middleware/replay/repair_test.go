@@ -82,14 +82,17 @@ func TestRepairWithTheValuesFromTheLog(t *testing.T) {
 				state, err := s.recorder.State(ctx, locks, key, id)
 				require.NoError(t, err)
 				require.Equal(t, records.OutcomeUnknown, state)
+
 				require.NoError(t, repair(key, id))
 				retry := s.post("ann", idempotencyKey, runAgain)
 				require.Equal(t, want, retry.Body.String())
 				require.Equal(t, want == "real", retry.Code == 201 && retry.Header().Get("Location") == "/charges/1")
 				require.Equal(t, http.StatusUnprocessableEntity, s.post("bob", idempotencyKey, runAgain).Code)
 			}
+
 			require.Panics(t, func() { s.post("ann", "panic"+want[:1], abort) })
 			check("panic" + want[:1])
+
 			s.post("ann", "crash"+want[:1], func(_ http.ResponseWriter, r *http.Request) {
 				lease, _ := lock.From(r.Context())
 				require.NoError(t, lease.Release(ctx)) // leaves a claim without a holder
@@ -107,6 +110,7 @@ func TestRepairRefusesRunningAndFinishedHandlers(t *testing.T) {
 		refused, _ := base.As[*records.StateError](s.recorder.AllowRetry(t.Context(), s.locks, s.key, id))
 		require.Equal(t, &records.StateError{State: want}, refused)
 	}
+
 	for _, response := range []string{"short", strings.Repeat("too large", 100)} {
 		s.post("ann", response[:1], func(w http.ResponseWriter, r *http.Request) {
 			id, _ = replay.OperationID(r.Context())
@@ -115,6 +119,7 @@ func TestRepairRefusesRunningAndFinishedHandlers(t *testing.T) {
 		})
 		requireRefused(records.Complete)
 	}
+
 	require.ErrorContains(t, s.recorder.AllowRetry(t.Context(), lock.Open, s.key, id), "lock.Open")
 	require.ErrorContains(t, s.recorder.AllowRetry(t.Context(), s.locks, id, s.key), "not an operation ID")
 	require.ErrorContains(t, s.recorder.Resolve(t.Context(), s.locks, s.key, id, replay.Response{}), "status 0")
@@ -138,12 +143,14 @@ func TestOperationIDDependsOnKeyAndIdempotencyKey(t *testing.T) {
 		s.post("ann", idempotencyKey, func(_ http.ResponseWriter, r *http.Request) { id, _ = replay.OperationID(r.Context()) })
 		return id
 	}
+
 	id := operationID(memlock.New(), "order-42", "a")
 	require.Equal(t, "m05ZBp-7k3DmaS2NOQuYmKwClA38_rzIUd3-9TN1-mA", id, "the ID must stay the same in every release")
 	require.Equal(t, id, operationID(lock.Open, "order-42", "a"), "a request without a claim")
 	require.NotEqual(t, id, operationID(memlock.New(), "order-43", "a"))
 	require.NotEqual(t, id, operationID(memlock.New(), "order-42", "b"))
 	require.Empty(t, operationID(memlock.New(), "order-42", ""))
+
 	_, ok := replay.OperationID(context.Background())
 	require.False(t, ok)
 }

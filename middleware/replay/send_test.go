@@ -96,6 +96,7 @@ func TestReplayIsExact(t *testing.T) {
 			_, _ = w.Write([]byte(sitetest.Noise(replay.DefaultMaxResponse)))
 		}},
 	}
+
 	locks, _ := openLocks(t)
 	eachProtocol(t, func(t *testing.T, p setup) {
 		for _, tt := range tests {
@@ -113,9 +114,11 @@ func TestReplayIsExact(t *testing.T) {
 						p.locks = locks
 					}
 					s := serve(t, p)
+
 					send := []change{key(fmt.Sprint(t.Name())), method(tt.method)}
 					first := s.get(send...)
 					require.False(t, first.replayed())
+
 					for range 2 {
 						again := s.get(send...)
 						require.True(t, again.replayed())
@@ -147,6 +150,7 @@ func TestRetryOfATooLargeResponseIsRejected(t *testing.T) {
 			}
 		}
 		s := serve(t, p)
+
 		first := s.get(key("k"))
 		require.Len(t, first.Text, 10<<20)
 		requireDenied(t, s.get(key("k")), http.StatusConflict, middleware.ResponseTooLarge, true)
@@ -182,6 +186,7 @@ func TestStreamsReplayFrameByFrame(t *testing.T) {
 		}
 		fmt.Fprint(w, "data: last\n\n")
 	}))
+
 	for range 2 {
 		w := &flushRecorder{ResponseRecorder: httptest.NewRecorder()}
 		r := httptest.NewRequest(http.MethodPost, "/", nil)
@@ -207,8 +212,10 @@ func TestSomeHeadersAreNotReplayed(t *testing.T) {
 		h.Set(http.TrailerPrefix+"Set-Cookie", "c=d")
 		h.Set(http.TrailerPrefix+"X-Kept", "too")
 	}})
+
 	first := s.get(key("k"))
 	require.Equal(t, "a=b", first.Header.Get("Set-Cookie"))
+
 	again := s.get(key("k"))
 	require.True(t, again.replayed())
 	for _, name := range []string{"Access-Control-Allow-Origin", "Set-Cookie", "Www-Authenticate", "Connection", "X-Mine"} {
@@ -228,6 +235,7 @@ func TestResponseSizeLimits(t *testing.T) {
 	short := sitetest.Events(sitetest.ChatChunks(5000))
 	hook := func(r replay.Response) bool { return string(r.Body) == short }
 	locks, _ := openLocks(t)
+
 	for name, tt := range map[string]struct {
 		text     string
 		opts     []replay.Option
@@ -294,12 +302,14 @@ func TestStalledRetriesShareOneCopy(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	heap := func() int64 {
 		var m runtime.MemStats
 		runtime.GC()
 		runtime.ReadMemStats(&m)
 		return int64(m.HeapAlloc)
 	}
+
 	for _, tokens := range []int{3000, 30_000} { // both versions of the format
 		const retries = 30
 		locks, _ := openLocks(t)
@@ -307,11 +317,13 @@ func TestStalledRetriesShareOneCopy(t *testing.T) {
 		s := serve(t, setup{locks: locks, outside: stalled.wrap, handler: sends(sitetest.Events(sitetest.ChatChunks(tokens)))})
 		s.get(key("k"))
 		s.free()
+
 		before := heap()
 		for range retries {
 			stalled.send(s, "k")
 		}
 		assert.Less(t, heap()-before, int64(5<<20))
+
 		stalled.disconnect()
 		assert.Len(t, guardtest.Of[lock.Replayed](&s.seen), retries)
 	}
@@ -323,8 +335,10 @@ func TestStalledRetriesLeaveMemoryForOtherRequests(t *testing.T) {
 	s := serve(t, setup{guard: []middleware.Option{limit}, outside: stalled.wrap, handler: sends(strings.Repeat("x", 800<<10))})
 	s.get(key("a"))
 	s.free()
+
 	stalled.send(s, "a")
 	assert.True(t, s.get(key("a")).replayed())
+
 	assert.Equal(t, http.StatusOK, s.get(key("b"), body("other")).StatusCode)
 	s.free()
 	rejected := s.get(key("b"), body("other"))

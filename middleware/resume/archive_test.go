@@ -54,11 +54,13 @@ func TestResumeAtEachPositionOfAnArchive(t *testing.T) {
 			data = append(data, fmt.Sprint(i, strings.Repeat("x", size)))
 		}
 		run := a.stream(data)
+
 		for i := range data {
 			resumed := b.get(fmt.Sprint(run, ":", i+1))
 			resumed.expect(data[i:]...)
 			assert.Empty(t, resumed.rest())
 		}
+
 		assert.Equal(t, http.StatusNoContent, b.get(fmt.Sprint(run, ":", len(data)+1)).status())
 		assert.Equal(t, http.StatusGone, b.get(fmt.Sprint(run, ":", len(data)+2)).status())
 	})
@@ -70,6 +72,7 @@ func TestSlowStreamIsCompressed(t *testing.T) {
 	server := redistest.Start(t)
 	p := setup{redis: server.Client()}.start(t)
 	handler, id := p.abandon()
+
 	const events = 24
 	reader, data := p.get(id), fmt.Sprintf("%x", sitetest.Noise(1000))
 	for range events {
@@ -78,6 +81,7 @@ func TestSlowStreamIsCompressed(t *testing.T) {
 	}
 	handler.end()
 	assert.Empty(t, reader.rest())
+
 	var used int64
 	for _, name := range server.Keys("*:resume:*") {
 		used += server.Client().MemoryUsage(t.Context(), name, 0).Val()
@@ -93,6 +97,7 @@ func TestLostArchiveEndsWithAnErrorEvent(t *testing.T) {
 	chunks := sitetest.ChatChunks(200)
 	id := p.stream(chunks) + ":1"
 	p.get(id).expect(chunks...)
+
 	archives := server.Keys("*:archive")
 	require.Len(t, archives, 1)
 	for _, segments := range []int64{2, 0} {

@@ -32,15 +32,18 @@ func benchmarkResumedStreams(b *testing.B, streams int, withJoin bool) (peak flo
 	for i := range pods {
 		_, pods[i] = startProcess(b, server.Addr(), lock.DefaultTTL, withJoin)
 	}
+
 	var want []string
 	for i := range 300 {
 		want = append(want, token(i))
 	}
+
 	connections := func() int {
 		list, err := server.Client().ClientList(b.Context()).Result()
 		require.NoError(b, err)
 		return strings.Count(list, "\n")
 	}
+
 	var before, during int
 	for b.Loop() {
 		readers := make([]resumingClient, streams)
@@ -50,6 +53,7 @@ func benchmarkResumedStreams(b *testing.B, streams int, withJoin bool) (peak flo
 			clients.Go(func() error { return readers[i].connect(b.Context(), pods[i%3], 1, unlimited) })
 		}
 		require.NoError(b, clients.Wait())
+
 		before = connections()
 		for i := range readers {
 			clients.Go(func() error { return readers[i].connect(b.Context(), pods[(i+1)%3], unlimited, unlimited) })
@@ -59,6 +63,7 @@ func benchmarkResumedStreams(b *testing.B, streams int, withJoin bool) (peak flo
 		require.Len(b, server.Keys("*:running"), streams, "the streams must be concurrent")
 		require.NoError(b, clients.Wait())
 	}
+
 	for _, url := range pods {
 		peak = max(peak, megabytes(b, url))
 	}

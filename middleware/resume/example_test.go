@@ -27,6 +27,7 @@ func ExampleFor() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	chat := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "text/event-stream")
 		for _, word := range []string{"one", "two", "three"} {
@@ -34,6 +35,7 @@ func ExampleFor() {
 			_ = http.NewResponseController(w).Flush()
 		}
 	})
+
 	mux := http.NewServeMux()
 	mux.Handle("POST /chats/{chat}", httplock.Wrap(guard)(chat))
 	mux.HandleFunc("GET /chats/{chat}/stream", guard.Resume)
@@ -45,6 +47,7 @@ func ExampleFor() {
 		mux.ServeHTTP(w, r)
 		return event.FindAllStringSubmatch(w.Body.String(), -1)
 	}
+
 	first := receive(httptest.NewRequest(http.MethodPost, "/chats/c1", nil))[0]
 	fmt.Println("received:", first[1])
 

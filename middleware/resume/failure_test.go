@@ -86,11 +86,13 @@ func TestClientIsServedWhenTheLogFails(t *testing.T) {
 	for _, forbidden := range []string{"xread", "xadd"} { // Opening the log fails, or a later write fails.
 		server := redistest.Start(t)
 		require.NoError(t, server.Client().Do(t.Context(), "acl", "setuser", "default", "-"+forbidden).Err())
+
 		first, handler := setup{redis: server.Client()}.start(t).post()
 		handler.emit("1", "2")
 		handler.end()
 		first.expect("1", "2")
 		assert.Empty(t, first.rest())
+
 		// Otherwise the Locker's Close would wait for the log until it gives up.
 		require.NoError(t, server.Client().Do(t.Context(), "acl", "setuser", "default", "+"+forbidden).Err())
 	}
@@ -111,14 +113,17 @@ func TestStreamAboveALimitFailsOnlyResumedClients(t *testing.T) {
 				warnings <- e.Err
 			}
 		})}}.start(t)
+
 		first, handler := p.post()
 		handler.emit("1")
 		reader := p.get("")
 		reader.expect("1")
+
 		long := strings.Repeat("x", 5000)
 		handler.write("data: " + long)
 		handler.write("\n\ndata: 3\n\n")
 		reader.expectError(tt.reason)
+
 		handler.end()
 		first.expect("1", long, "3")
 		assert.Empty(t, first.rest())
@@ -130,6 +135,7 @@ func TestFullMemoryEvictsTheOldestStream(t *testing.T) {
 	t.Parallel()
 	p := setup{log: []resume.Option{resume.WithMemory(25_000)}}.start(t)
 	long := strings.Repeat("x", 10_000)
+
 	var ids []string
 	for range 3 {
 		handler, id := p.abandon()
@@ -137,6 +143,7 @@ func TestFullMemoryEvictsTheOldestStream(t *testing.T) {
 		handler.end()
 		ids = append(ids, id)
 	}
+
 	p.get(ids[2]).expect(long)
 	p.get(ids[1]).expect(long)
 	assert.Equal(t, http.StatusGone, p.get(ids[0]).status())
@@ -154,11 +161,13 @@ func TestStalledClientDoesNotBlockAResumedOne(t *testing.T) {
 		if a != b { // with join
 			a.send(http.MethodPost).expect("1")
 		}
+
 		reader, long := b.get(id), strings.Repeat("x", 100_000)
 		for range 10 {
 			handler.emit(long)
 			reader.expect(long)
 		}
+
 		handler.end()
 		assert.Empty(t, reader.rest())
 		_, err := io.Copy(io.Discard, stalled.body)

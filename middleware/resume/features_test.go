@@ -61,6 +61,7 @@ func TestQuotaIsChargedOnce(t *testing.T) {
 			settled <- e.Tokens
 		}
 	})}}.start(t)
+
 	const usage = `{"object":"chat.completion.chunk","choices":[],"usage":{"prompt_tokens":3,"completion_tokens":4,"total_tokens":7}}`
 	handler, id := p.abandon()
 	handler.emit(usage, "[DONE]")
@@ -78,12 +79,14 @@ func TestResumedClientGetsAnErrorEventAfterAnInterrupt(t *testing.T) {
 	handler, id := a.abandon()
 	reader := b.get("")
 	reader.expect("1")
+
 	stopped, err := b.guard.Interrupt(t.Context(), "c")
 	require.NoError(t, err)
 	require.True(t, stopped)
 	receive(t, handler.ctx.Done())
 	handler.emit("stopped")
 	handler.end()
+
 	for _, c := range []*client{reader, b.get(id)} {
 		c.expect("stopped")
 		assert.Equal(t, http.StatusGone, b.get(c.expectError(middleware.Interrupted)).status())
@@ -94,6 +97,7 @@ func TestResumeWorksWithGin(t *testing.T) {
 	t.Parallel()
 	g, err := middleware.NewGuard(memlock.New(), key, middleware.WithResume(resume.New(nil), ginlock.Value("user")))
 	require.NoError(t, err)
+
 	words, left := make(chan string, 3), make(chan struct{})
 	gin.SetMode(gin.TestMode)
 	router := gin.New()
@@ -110,20 +114,24 @@ func TestResumeWorksWithGin(t *testing.T) {
 			return ok
 		})
 	})
+
 	p := &pod{t: t, server: httptest.NewServer(router)}
 	t.Cleanup(p.server.Close)
 	defer close(words)
 
 	assert.Equal(t, http.StatusNoContent, p.get("").status())
+
 	first := p.send(http.MethodPost)
 	words <- "1"
 	id := first.expect("1")
 	first.disconnect()
 	receive(t, left)
+
 	words <- "2"
 	words <- "3"
 	reader := p.get(id)
 	reader.expect("2", "3")
+
 	words <- "panic"
 	reader.expectError(middleware.Failed)
 }

@@ -70,16 +70,19 @@ func (s setup) start(t *testing.T) *pod {
 		shared = newLocker(t, s.redis, redisconn.DefaultTimeout)
 		locks = shared
 	}
+
 	opts := []middleware.Option{middleware.WithResume(resume.New(shared, s.log...), user)}
 	if s.join {
 		opts = append(opts, middleware.WithJoin(join.New(shared)))
 	}
 	g, err := middleware.NewGuard(locks, key, append(opts, s.guard...)...)
 	require.NoError(t, err)
+
 	p := &pod{t: t, guard: g, calls: make(chan *call, 100), left: make(chan struct{}, 100), served: make(chan struct{}, 100)}
 	if s.handler == nil {
 		s.handler = p.handle
 	}
+
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /", g.Resume)
 	mux.HandleFunc("POST /", func(w http.ResponseWriter, r *http.Request) {
@@ -87,6 +90,7 @@ func (s setup) start(t *testing.T) *pod {
 		defer func() { p.served <- struct{}{} }()
 		httplock.Wrap(g)(s.handler).ServeHTTP(w, r)
 	})
+
 	p.server = httptest.NewUnstartedServer(mux)
 	if s.server != nil {
 		s.server(p.server)
@@ -110,6 +114,7 @@ func eachStore(t *testing.T, s setup, test func(t *testing.T, a, b *pod)) {
 		p := s.start(t)
 		test(t, p, p)
 	})
+
 	t.Run("redis and join", func(t *testing.T) {
 		t.Parallel()
 		s := s
@@ -126,6 +131,7 @@ func eachStoreInBubble(t *testing.T, s setup, test func(t *testing.T, a, b *pod)
 			test(t, p, p)
 		})
 	})
+
 	t.Run("redis and join", func(t *testing.T) {
 		bubble.Test(t, func(t *testing.T) {
 			s := s
@@ -160,6 +166,7 @@ func (p *pod) handle(w http.ResponseWriter, r *http.Request) {
 	c := &call{pod: p, ctx: r.Context(), steps: make(chan func(http.ResponseWriter), 100)}
 	w.Header().Set("Content-Type", "text/event-stream")
 	p.calls <- c
+
 	for {
 		select {
 		case step, ok := <-c.steps:
@@ -213,6 +220,7 @@ func (p *pod) send(method string, header ...string) *client {
 	for header = append([]string{"User", "ann", "Chat", "c"}, header...); len(header) > 0; header = header[2:] {
 		r.Header.Set(header[0], header[1])
 	}
+
 	go func() {
 		defer close(c.ready)
 		if c.resp, c.err = p.server.Client().Do(r); c.err == nil {
@@ -298,6 +306,7 @@ func readEvent(r *bufio.Reader) (e event, _ error) {
 		if err != nil {
 			return event{}, err
 		}
+
 		line = strings.TrimRight(line, "\r\n")
 		name, value, _ := strings.Cut(line, ":")
 		switch value = strings.TrimPrefix(value, " "); {

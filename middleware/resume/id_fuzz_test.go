@@ -13,6 +13,7 @@ func FuzzEventID(f *testing.F) {
 	for _, text := range []string{"", "ABCDEFGHIJKLMNOP:7", "ABCDEFGHIJKLMNOP:error", "ABCDEFGHIJKLMNOP:-1", "ABCDEFG}\nJKLMNOP:1"} {
 		f.Add(text)
 	}
+
 	syntax := regexp.MustCompile(`^[A-Z2-7]{16}:([0-9]+|error)$`)
 	f.Fuzz(func(t *testing.T, text string) {
 		id, ok := parseID(text)
@@ -20,6 +21,7 @@ func FuzzEventID(f *testing.F) {
 			return
 		}
 		require.Regexp(t, syntax, text)
+
 		again, ok := parseID(strings.Fields(string(id.appendField(nil)))[1])
 		require.True(t, ok)
 		require.Equal(t, id, again)

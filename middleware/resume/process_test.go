@@ -43,6 +43,7 @@ func serveProcess(redisAddr string) error {
 	if err != nil {
 		return err
 	}
+
 	opts := []middleware.Option{middleware.WithTTL(ttl), middleware.WithResume(resume.New(locks), user)}
 	if os.Getenv(joinEnv) == "true" {
 		opts = append(opts, middleware.WithJoin(join.New(locks)))
@@ -51,10 +52,12 @@ func serveProcess(redisAddr string) error {
 	if err != nil {
 		return err
 	}
+
 	mux := http.NewServeMux()
 	mux.Handle("POST /", httplock.Wrap(g)(http.HandlerFunc(model)))
 	mux.HandleFunc("GET /", g.Resume)
 	mux.HandleFunc("GET /rss", peakRSS)
+
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return err

@@ -47,11 +47,13 @@ func checkRandomDisconnects(t *testing.T, s setup, pods int) {
 			time.Sleep(time.Duration(random.IntN(30)) * time.Millisecond)
 		}
 	}
+
 	var urls []string
 	for i := range pods {
 		s.join = i == 1
 		urls = append(urls, s.start(t).server.URL)
 	}
+
 	seeds := testkit.Size[uint64](20, 100)
 	var wg sync.WaitGroup
 	for seed := range seeds {
@@ -108,6 +110,7 @@ func (c *resumingClient) connect(ctx context.Context, url string, events int, by
 		r.Method = http.MethodGet
 		r.Header.Set("Last-Event-ID", c.lastID)
 	}
+
 	resp, err := new(http.Transport).RoundTrip(r)
 	if err != nil {
 		return err
@@ -118,6 +121,7 @@ func (c *resumingClient) connect(ctx context.Context, url string, events int, by
 	} else if resp.StatusCode != http.StatusOK {
 		return fmt.Errorf("%s after %q: status %d", r.Method, c.lastID, resp.StatusCode)
 	}
+
 	limited := &io.LimitedReader{R: resp.Body, N: bytes}
 	for body := bufio.NewReader(limited); events > 0; events-- {
 		e, err := readEvent(body)

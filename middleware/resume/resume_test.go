@@ -52,6 +52,7 @@ func TestReloadBeforeTheFirstEventGetsTheWholeStream(t *testing.T) {
 		first, handler := a.post()
 		first.disconnect()
 		receive(t, a.left)
+
 		reloaded := b.get("")
 		synctest.Wait()
 		handler.steps <- func(w http.ResponseWriter) {
@@ -69,16 +70,19 @@ func TestResumeRejectsAnotherCallerAndInvalidIDs(t *testing.T) {
 	eachStore(t, setup{}, func(t *testing.T, a, b *pod) {
 		handler, id := a.abandon()
 		run, _, _ := strings.Cut(id, ":")
+
 		assert.Equal(t, http.StatusNoContent, b.get("", "User", "bob").status())
 		assert.Equal(t, http.StatusGone, b.get(id, "User", "bob").status())
 		assert.Equal(t, http.StatusGone, b.get(id, "Chat", "other").status())
 		assert.Equal(t, http.StatusBadRequest, b.get(id, "User", "").status())
 		assert.Equal(t, http.StatusBadRequest, b.get(id, "Chat", "").status())
+
 		handler.end()
 		assert.Equal(t, http.StatusGone, b.get(run+":2").status())
 		for _, malformed := range []string{"x", run, run + ":", run + ":-1", run + ":1:running", run + ":99999999999999999999"} {
 			assert.Contains(t, b.get(malformed).rest(), `"status":400`, malformed)
 		}
+
 		assert.Equal(t, http.StatusBadRequest, a.send(http.MethodPost, "User", "").status())
 	})
 }
@@ -119,6 +123,7 @@ func TestReloadGetsTheLatestRunWhileAnEarlierRunWrites(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				s := setup{guard: []middleware.Option{middleware.WithResume(resume.New(store(t)), user)}}
 				a, b := s.start(t), s.start(t)
+
 				older, id := a.abandon()
 				_, newer := b.post()
 				newer.emit("newer")
@@ -186,9 +191,11 @@ func TestHandlerIsCancelledAfterItsLastClientLeaves(t *testing.T) {
 		reader := b.get(id)
 		time.Sleep(3 * limit)
 		require.NoError(t, handler.ctx.Err(), "a resumed client counts as a client")
+
 		reader.disconnect()
 		receive(t, handler.ctx.Done())
 		assert.Equal(t, detach.ErrExpired, context.Cause(handler.ctx))
+
 		handler.end()
 		b.get(id).expectError(middleware.Interrupted)
 	})
@@ -216,6 +223,7 @@ func TestNewPanicsWithAllInvalidArguments(t *testing.T) {
 	quorum, err := redislock.NewQuorum(clients)
 	require.NoError(t, err)
 	defer quorum.Close()
+
 	defer func() {
 		err, _ := recover().(error)
 		for _, want := range []string{"quorum", "option 1 of 5", "WithDetach: 0s", "WithKeep", "WithMaxSize", "WithMemory"} {

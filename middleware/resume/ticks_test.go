@@ -38,6 +38,7 @@ func TestNoClientWaitsBehindATick(t *testing.T) {
 		g, err := middleware.NewGuard(memlock.New(), key, middleware.WithWait(time.Minute),
 			middleware.WithResume(resume.New(sitetest.OpenLinkedLocks(t, link)), user))
 		require.NoError(t, err)
+
 		var streams sync.WaitGroup
 		defer streams.Wait()
 		done := make(chan struct{})
@@ -49,6 +50,7 @@ func TestNoClientWaitsBehindATick(t *testing.T) {
 				time.Sleep(tick / 2)
 			}
 		}))
+
 		for i := range 2 * chats { // The second message of each chat waits.
 			streams.Go(func() {
 				endless.ServeHTTP(httptest.NewRecorder(), messageRequest(http.MethodPost, fmt.Sprint(i%chats), fmt.Sprint(i)))
@@ -64,10 +66,12 @@ func TestNoClientWaitsBehindATick(t *testing.T) {
 			h(httptest.NewRecorder(), r)
 			return time.Since(start)
 		}
+
 		short := httplock.Wrap(g)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Content-Type", "text/event-stream")
 			_, _ = io.WriteString(w, "data: x\n\n")
 		}))
+
 		var warmUp sync.WaitGroup // opens the connections, and loads the script of a Stop
 		for i := range 3 {
 			warmUp.Go(func() { took(short.ServeHTTP, messageRequest(http.MethodPost, fmt.Sprint("warm", i), "m")) })
@@ -94,6 +98,7 @@ func TestChecksForStopsDelayNoAppend(t *testing.T) {
 				g, err := middleware.NewGuard(memlock.New(), key, middleware.WithWait(time.Minute), middleware.WithMaxQueue(waiting),
 					middleware.WithResume(resume.New(sitetest.OpenLinkedLocks(t, link)), user))
 				require.NoError(t, err)
+
 				stream := func(ctx context.Context, chat, message string, d time.Duration) {
 					httplock.Wrap(g)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 						w.Header().Set("Content-Type", "text/event-stream")
@@ -101,6 +106,7 @@ func TestChecksForStopsDelayNoAppend(t *testing.T) {
 						time.Sleep(d)
 					})).ServeHTTP(httptest.NewRecorder(), messageRequest(http.MethodPost, chat, message).WithContext(ctx))
 				}
+
 				var streams sync.WaitGroup
 				defer streams.Wait()
 				ctx, cancel := context.WithCancel(t.Context())
@@ -144,6 +150,7 @@ func busyMoments(t *testing.T, chats int, roundTrip time.Duration, idempotencyKe
 				time.Sleep(20 * time.Millisecond)
 			}
 		}))
+
 		var streams sync.WaitGroup
 		defer streams.Wait()
 		for chat := range chats {
@@ -154,6 +161,7 @@ func busyMoments(t *testing.T, chats int, roundTrip time.Duration, idempotencyKe
 		}
 		link.Delay(0, roundTrip)
 		time.Sleep(1500 * time.Millisecond)
+
 		for range 100 {
 			before := store.Servers[0].CommandCount()
 			time.Sleep(10 * time.Millisecond)

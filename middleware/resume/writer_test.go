@@ -58,6 +58,7 @@ func TestEventsGetIDs(t *testing.T) {
 func TestOnlySuccessfulEventStreamsAreLogged(t *testing.T) {
 	t.Parallel()
 	p := setup{}.start(t)
+
 	for name, prepare := range map[string]func(http.ResponseWriter){
 		"another type": func(w http.ResponseWriter) { w.Header().Set("Content-Type", "text/plain") },
 		"compressed":   func(w http.ResponseWriter) { w.Header().Set("Content-Encoding", "br") },
@@ -89,6 +90,7 @@ func TestEventIDsDependOnTheClientAndTheFormat(t *testing.T) {
 	const a, ping, gemini = "data: a\n\n", ": ping\n\n", "data: " + geminiChunk + "\n\n"
 	run := regexp.MustCompile(`[A-Z2-7]{16}`)
 	accepts := []string{"Accept", "text/event-stream"}
+
 	for _, tt := range []struct {
 		name          string
 		opts          []resume.Option
@@ -128,6 +130,7 @@ func TestErrorEventHasTheFormatOfTheStream(t *testing.T) {
 	t.Parallel()
 	const vercelError = `\ndata: {"type":"error","errorText":"interrupted: [^"]+"}\n\n$`
 	const geminiError = `{"error":{"code":409,"message":"[^"]+","status":"interrupted"}}\n\n`
+
 	for chunk, want := range map[string]string{
 		`{"type":"start"}`:                           vercelError,
 		`{"type":"text-delta","id":"0","delta":"a"}`: vercelError,
@@ -138,10 +141,12 @@ func TestErrorEventHasTheFormatOfTheStream(t *testing.T) {
 		handler.emit(chunk)
 		resumed := p.get("")
 		resumed.expect(chunk)
+
 		_, err := p.guard.Interrupt(t.Context(), "c")
 		require.NoError(t, err)
 		receive(t, handler.ctx.Done())
 		handler.end()
+
 		rest, err := io.ReadAll(resumed.body)
 		assert.ErrorIs(t, err, io.ErrUnexpectedEOF)
 		assert.Regexp(t, want, string(rest))
@@ -157,6 +162,7 @@ func TestStreamIsLoggedOrReported(t *testing.T) {
 		}
 	}
 	stream := writes("text/event-stream", "data: a\n\n")
+
 	for _, tt := range []struct {
 		name     string
 		handler  http.HandlerFunc
@@ -193,6 +199,7 @@ func TestWriteWithoutAClientFailsOnlyAfterTheServerCancels(t *testing.T) {
 		receive(t, r.Context().Done())
 		_, errs[1] = io.WriteString(w, "data: b\n\n")
 	}))
+
 	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", nil)
 	r.Header = http.Header{"User": {"ann"}, "Chat": {"c"}}
 	assert.PanicsWithValue(t, http.ErrAbortHandler, func() { handler.ServeHTTP(brokenConnection{httptest.NewRecorder()}, r) })

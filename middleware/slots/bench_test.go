@@ -29,6 +29,7 @@ func BenchmarkBusyPool(b *testing.B) {
 			for i := range pods {
 				pods[i] = newPool(b, openRedis(b, server.Client()), slots.Config{Size: size, Wait: time.Hour})
 			}
+
 			var running atomic.Int64
 			var clients sync.WaitGroup
 			ctx, cancel := context.WithCancel(b.Context())
@@ -58,6 +59,7 @@ func BenchmarkBusyPool(b *testing.B) {
 				}
 				return all, counts["eval"] + counts["evalsha"]
 			}
+
 			allBefore, scriptsBefore := commands()
 			var busy, samples int64
 			for b.Loop() {
@@ -65,6 +67,7 @@ func BenchmarkBusyPool(b *testing.B) {
 					busy, samples = busy+running.Load(), samples+1
 				}
 			}
+
 			all, scripts := commands()
 			b.ReportMetric(100*float64(busy)/float64(samples*size), "%busy")
 			b.ReportMetric(float64(all-allBefore)/b.Elapsed().Seconds(), "commands/s")
@@ -87,6 +90,7 @@ func BenchmarkRedisTime(b *testing.B) {
 					small, large, ratios = append(small, s), append(large, l), append(ratios, l/s)
 				}
 			}
+
 			for unit, values := range map[string][]float64{"µs/request@20": small, "µs/request@2000": large, "ratio": ratios} {
 				slices.Sort(values)
 				b.ReportMetric(values[len(values)/2], unit)
@@ -104,12 +108,14 @@ func newTimedPool(b *testing.B, tenants int, waiting bool) func() float64 {
 	client := redistest.Start(b).Client()
 	p := newPool(b, openRedis(b, client), fullTenants)
 	fill(b, p, client, tenants, waiting)
+
 	return func() (micros float64) {
 		require.NoError(b, client.ConfigResetStat(b.Context()).Err())
 		for range requests {
 			acquire(b, p, "ann").Release()
 			awaitStored(b, client, "h", int64(tenants*fullTenants.PerTenant))
 		}
+
 		for _, match := range scriptTime.FindAllStringSubmatch(client.Info(b.Context(), "commandstats").Val(), -1) {
 			n, err := strconv.Atoi(match[1])
 			require.NoError(b, err)

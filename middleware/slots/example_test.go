@@ -27,6 +27,7 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	handler := httplock.Wrap(guard)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, "an answer")
 	}))
@@ -54,6 +55,7 @@ func ExamplePool_Acquire() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	for _, tenant := range []string{"batch", "batch", "batch", "ann"} {
 		slot, err := pool.Acquire(context.Background(), tenant)
 		if errors.Is(err, slots.ErrNoCapacity) {

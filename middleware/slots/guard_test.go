@@ -57,6 +57,7 @@ func post(h http.Handler, path, body string, header ...string) <-chan *httptest.
 	for i := 0; i < len(header); i += 2 {
 		r.Header.Set(header[i], header[i+1])
 	}
+
 	done := make(chan *httptest.ResponseRecorder, 1)
 	go func() {
 		w := httptest.NewRecorder()
@@ -121,11 +122,13 @@ func TestStopAndInterruptEndTheWait(t *testing.T) {
 		acquire(t, p, "job")
 		g := newGuard(t, l, p, middleware.WithInterrupt(time.Second))
 		h := httplock.Wrap(g)(new(model))
+
 		older := post(h, "/", "older")
 		synctest.Wait()
 		newer := post(h, "/", "newer")
 		assertDenied(t, <-older, 409, middleware.Interrupted)
 		awaitWaiting(t, p, 1)
+
 		assert.JSONEq(t, `{"stopped":true}`, (<-post(http.HandlerFunc(g.Stop), "/", "")).Body.String())
 		assertDenied(t, <-newer, 409, middleware.Interrupted)
 		awaitWaiting(t, p, 0)
@@ -139,12 +142,14 @@ func TestDisconnectEndsTheWait(t *testing.T) {
 	server := httptest.NewServer(httplock.Wrap(newGuard(t, l, p))(new(model)))
 	t.Cleanup(server.Close)
 	acquire(t, p, "job")
+
 	ctx, disconnect := context.WithCancel(t.Context())
 	r, err := http.NewRequestWithContext(ctx, "POST", server.URL, strings.NewReader(strings.Repeat("a long history ", 20_000)))
 	require.NoError(t, err)
 	r.Header.Set("User", "ann")
 	go func() { _, _ = server.Client().Do(r) }()
 	awaitWaiting(t, p, 1)
+
 	disconnect()
 	awaitWaiting(t, p, 0)
 }
@@ -181,11 +186,13 @@ func TestDuplicateBehindTheLockNeedsNoSlot(t *testing.T) {
 		require.NoError(t, err)
 		h := httplock.Wrap(newGuard(t, l, p, middleware.WithReplay(recorder)))(new(model))
 		holder := acquire(t, p, "job")
+
 		first := post(h, "/", "", "Idempotency-Key", "k")
 		synctest.Wait()
 		duplicate := post(h, "/", "", "Idempotency-Key", "k") // would get 409 if the first had a claim
 		job := start(t.Context(), p, "job")
 		synctest.Wait()
+
 		holder.Release()
 		assert.Equal(t, 200, (<-first).Code)
 		granted(t, job)
@@ -275,6 +282,7 @@ func TestNestedGuardsTakeOneSlot(t *testing.T) {
 		again := newPool(t, l, slots.Config{Size: 1, MaxQueue: 1})
 		plain, err := middleware.NewGuard(l, keyfuncs.Path)
 		require.NoError(t, err)
+
 		for name, guards := range map[string][2]*middleware.Guard{
 			"same key":         {newGuard(t, l, p), newGuard(t, l, again)},
 			"another key":      {newGuard(t, l, p), newGuard(t, memlock.New(), p)},
@@ -352,8 +360,10 @@ func TestHolderIsCancelledBeforeItsSlotExpires(t *testing.T) {
 			running <- r.Context()
 			<-r.Context().Done()
 		}))
+
 		response := post(h, "/", "")
 		handler := receive(t, running)
+
 		link.Silence()
 		defer link.Resume()
 		started := time.Now()

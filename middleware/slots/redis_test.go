@@ -33,6 +33,7 @@ func TestStoredFormat(t *testing.T) {
 	server := redistest.Start(t)
 	client := server.Client()
 	p := newPool(t, openRedis(t, client), slots.Config{Size: 2, PerTenant: 1})
+
 	acquire(t, p, "ann")
 	start(t.Context(), p, "ann")
 	awaitStored(t, client, "q", 1)
@@ -42,6 +43,7 @@ func TestStoredFormat(t *testing.T) {
 
 	assert.Equal(t, []string{poolKey}, server.Keys("*"))
 	assert.InDelta(t, 24*time.Hour, client.PTTL(t.Context(), poolKey).Val(), float64(time.Minute))
+
 	members := client.ZRangeArgs(t.Context(), redis.ZRangeArgs{Key: poolKey, ByScore: true, Start: 0, Stop: 0}).Val()
 	format := strings.NewReplacer("SESSION", "[A-Z2-7]{26}", "TIME", `[1-9]\d{15}`,
 		"ANN", "49915e0d7d4b402e3017d010bc1c0e83", "BOB", "81b637d8fcd2c6da6359e6963113a117").Replace(`^h SESSION 0000000000000001 ANN
@@ -63,12 +65,14 @@ func TestDocumentedRightsSuffice(t *testing.T) {
 	t.Parallel()
 	doc, err := os.ReadFile("../redislock/doc.go")
 	require.NoError(t, err)
+
 	server := redistest.Start(t)
 	rights := []any{"ACL", "SETUSER", "reqlock", "on", ">secret", "~reqlock:*", "resetchannels", "&reqlock:inbox:*"}
 	for _, right := range regexp.MustCompile(` \+[a-z]+`).FindAllString(string(doc), -1) {
 		rights = append(rights, right[1:])
 	}
 	require.NoError(t, server.Client().Do(t.Context(), rights...).Err())
+
 	client := redis.NewClient(&redis.Options{Addr: server.Addr(), Username: "reqlock", Password: "secret"})
 	t.Cleanup(func() { _ = client.Close() })
 	checkRotation(t, redisService(t, client, slots.Config{Size: 1}))
@@ -105,8 +109,10 @@ func TestPerTenantRisesWhenTheStricterPodExpires(t *testing.T) {
 		strict, _ := slotpool.Open(newPool(t, openRedis(t, client), slots.Config{Size: 3, PerTenant: 1}))
 		ticket, err := strict.Acquire(t.Context(), slotpool.Request{Tenant: "b", Wait: time.Minute, TTL: 2 * time.Second, Lost: func(error) {}})
 		require.NoError(t, err)
+
 		waiter := start(t.Context(), p, "a")
 		awaitStored(t, client, "p", 1)
+
 		ticket.Release()
 		granted(t, waiter)
 	})
@@ -126,11 +132,13 @@ func TestHoldersRegisterAgainAfterALossOfData(t *testing.T) {
 	link.CutAll()
 	waiter := start(t.Context(), idle, "b")
 	awaitStored(t, client, "q", 1)
+
 	link.Hold(false)
 	awaitStored(t, client, "h", 1)
 	awaitStored(t, client, "g", 0)
 	assert.Empty(t, waiter)
 	assert.NoError(t, holder.Context().Err())
+
 	holder.Release()
 	granted(t, waiter)
 }
@@ -140,12 +148,14 @@ func TestWaitersKeepTheirOrderAfterALossOfData(t *testing.T) {
 		client := bubble.NewStore(t, bubble.Single).NewLink().Client()
 		s := redisService(t, client, slots.Config{Size: 1})
 		holder := acquire(t, s.pods[0], "a")
+
 		var waiters []<-chan result
 		for i := range 4 {
 			waiters = append(waiters, start(t.Context(), s.pods[i/2], "a"))
 			s.awaitQueued(int64(i + 1))
 			time.Sleep(time.Millisecond)
 		}
+
 		require.NoError(t, client.FlushAll(t.Context()).Err())
 		holder.Release()
 		for _, waiter := range waiters {
@@ -161,11 +171,13 @@ func TestRepeatedAndLateCommandsChangeNothing(t *testing.T) {
 	client, monitor := server.Client(), server.Monitor(t)
 	l := openRedis(t, client)
 	p := newPool(t, l, slots.Config{Size: 1, MaxQueue: 1})
+
 	holder, waiter := acquire(t, p, "a"), start(t.Context(), p, "a")
 	awaitStored(t, client, "q", 1)
 	require.ErrorIs(t, receive(t, start(t.Context(), p, "a")).err, slots.ErrNoCapacity)
 	holder.Release()
 	granted(t, waiter).Release()
+
 	require.NoError(t, l.Close())
 	commands := monitor.Stop().Named("eval", "evalsha")
 	require.GreaterOrEqual(t, len(commands), 5)
@@ -199,12 +211,14 @@ func TestRepeatedCommandDoesNotHideAGrant(t *testing.T) {
 	monitor := server.Monitor(t)
 	waiter := start(t.Context(), newPool(t, openRedis(t, dial(t, link.Addr())), slots.Config{Size: 1}), "b")
 	awaitStored(t, client, "q", 1)
+
 	link.Hold(true)
 	holder.Release()
 	awaitStored(t, client, "q", 0)
 	for _, c := range monitor.Stop().Named("eval", "evalsha") {
 		resend(t, client, c) // No pod gets these replies.
 	}
+
 	link.Hold(false)
 	granted(t, waiter)
 }
@@ -240,10 +254,12 @@ func TestSilentPodLosesItsQueuePositionsUntilItReturns(t *testing.T) {
 		patient := openRedis(t, link.Client(), redislock.WithTimeout(testkit.LongTimeout)) // The silence must not be an outage.
 		silent := start(t.Context(), newPool(t, patient, slots.Config{Size: 1}), "b")
 		awaitStored(t, client, "q", 1)
+
 		link.Silence()
 		awaitStored(t, client, "q", 0)
 		holder.Release()
 		acquire(t, healthy, "c").Release()
+
 		link.Resume()
 		granted(t, silent)
 	})
@@ -282,9 +298,11 @@ func TestOutageRejectsWaitersAndKeepsHolders(t *testing.T) {
 	p := newPool(t, openRedis(t, dial(t, link.Addr())), slots.Config{Size: 1})
 	holder, waiter := acquire(t, p, "a"), start(t.Context(), p, "b")
 	awaitStored(t, client, "q", 1)
+
 	link.Refuse(true)
 	link.CutAll()
 	require.ErrorIs(t, receive(t, waiter).err, lock.ErrUnavailable)
+
 	link.Refuse(false)
 	awaitStored(t, client, "q", 0)
 	awaitStored(t, client, "h", 1)

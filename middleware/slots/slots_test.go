@@ -153,6 +153,7 @@ func grantOrder(t *testing.T, s service, names []string) (order []string) {
 		}()
 		s.awaitQueued(int64(i + 1))
 	}
+
 	holder.Release()
 	for range names {
 		order = append(order, receive(t, grants))
@@ -196,6 +197,7 @@ func TestSizeIsNeverExceeded(t *testing.T) {
 		}
 		wg.Wait()
 		assert.GreaterOrEqual(t, served.Load(), int64(60))
+
 		for range 8 { // no slot has leaked
 			acquire(t, s.pods[0], "a")
 		}
@@ -254,12 +256,15 @@ func TestCancelledRequestLeavesTheQueue(t *testing.T) {
 		ctx, cancel := context.WithCancelCause(t.Context())
 		waiter := start(ctx, s.pods[1], "b")
 		s.awaitQueued(1)
+
 		cancel(assert.AnError)
 		require.ErrorIs(t, receive(t, waiter).err, assert.AnError)
 		s.awaitQueued(0)
+
 		holder.Release()
 		assert.ErrorIs(t, context.Cause(holder.Context()), lock.ErrReleased)
 		acquire(t, s.pods[1], "c")
+
 		holder.Release() // frees nothing
 		start(t.Context(), s.pods[0], "d")
 		s.awaitQueued(1)

@@ -25,6 +25,7 @@ func TestClusterAfterAMigration(t *testing.T) {
 	s := redisService(t, cluster.Client(), slots.Config{Size: 1})
 	holder, waiter := acquire(t, s.pods[0], "a"), start(t.Context(), s.pods[1], "b")
 	s.awaitQueued(1)
+
 	for _, master := range cluster.Masters() {
 		if master != cluster.Owner(poolKey) {
 			cluster.Migrate(poolKey, master)
@@ -32,6 +33,7 @@ func TestClusterAfterAMigration(t *testing.T) {
 		}
 	}
 	assert.NoError(t, holder.Context().Err())
+
 	holder.Release()
 	granted(t, waiter).Release()
 	checkRotation(t, s)

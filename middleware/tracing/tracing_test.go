@@ -56,6 +56,7 @@ func TestSpansUnderTheRequest(t *testing.T) {
 		start, end float64 // seconds since the request began
 		errorType  string
 	}
+
 	wait, hold := span{"reqlock.wait", 0, 1, ""}, span{"reqlock.hold", 1, 3, ""}
 	noWait := middleware.WithWait(0)
 	for name, tt := range map[string]struct {

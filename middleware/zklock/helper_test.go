@@ -98,6 +98,7 @@ func enqueue(ctx context.Context, l lock.Locker, key string) func(*testing.T) lo
 		lease, err = l.Acquire(ctx, key, lock.Options{Wait: patience})
 		result <- err
 	}()
+
 	return func(t *testing.T) lock.Lease {
 		t.Helper()
 		require.NoError(t, <-result)

@@ -34,11 +34,13 @@ func TestConformance(t *testing.T) {
 		return
 	}
 	srv := zktest.Start(t)
+
 	// A cold JVM interprets its code, and the first case is a burst.
 	warmUp := newSite(t, srv).direct()
 	for range 300 {
 		ready(t, warmUp)
 	}
+
 	guardtest.Conformance(t, func(t *testing.T) locktest.Fixture {
 		s, timeout := newSite(t, srv), shortSession
 		if guardtest.HoldsManyKeys(t) {
@@ -48,6 +50,7 @@ func TestConformance(t *testing.T) {
 		if guardtest.BreaksBackend(t) {
 			callTimeout = defaultTimeout // these cases expect an error within a second
 		}
+
 		return locktest.Fixture{
 			Locker:    s.proxied(callTimeout, zklock.WithSessionTimeout(timeout)),
 			Peer:      s.direct(zklock.WithSessionTimeout(timeout)),
@@ -132,6 +135,7 @@ func namesEntry(packet []byte) bool { return bytes.Contains(packet, []byte("/loc
 func largeSessionWarns(t *testing.T, s *site) {
 	s.root += strings.Repeat("r", 1_950)
 	l := s.proxied()
+
 	for range 30 {
 		release(t, hold(t, l, "released"))
 	}
@@ -139,6 +143,7 @@ func largeSessionWarns(t *testing.T, s *site) {
 		defer release(t, hold(t, l, strconv.Itoa(i)))
 	}
 	require.Empty(t, guardtest.Of[lock.Degraded](&s.events))
+
 	for i := range 30 {
 		defer release(t, hold(t, l, "more"+strconv.Itoa(i)))
 	}
@@ -150,6 +155,7 @@ func largeSessionWarns(t *testing.T, s *site) {
 func releaseWakesOneWaiter(t *testing.T, s *site) {
 	const opGetChildren = 12
 	lease := hold(t, s.direct(), "key")
+
 	var queueReads [4]atomic.Int64
 	var waiters []func(*testing.T) lock.Lease
 	for i := range queueReads {
@@ -163,6 +169,7 @@ func releaseWakesOneWaiter(t *testing.T, s *site) {
 		require.Eventually(t, func() bool { return queueReads[i].Load() > 0 }, patience, tick)
 	}
 	require.Equal(t, len(waiters), inspecttest.Only(t, s.direct(), "key").Waiters)
+
 	for i, granted := range waiters {
 		release(t, lease)
 		lease = granted(t)
@@ -182,6 +189,7 @@ func waitersShareOneWatch(t *testing.T, s *site) {
 		}
 		return false
 	}))
+
 	for range 5 {
 		_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: tick})
 		require.ErrorIs(t, err, lock.ErrBusy)
@@ -250,9 +258,11 @@ func unansweredEntriesAreRemoved(t *testing.T, s *site) {
 		}
 		return false
 	}))
+
 	_, err := l.Acquire(t.Context(), "key", lock.Options{})
 	require.ErrorIs(t, err, lock.ErrUnavailable)
 	s.awaitChildren("/locks/key", 1)
+
 	s.proxy.DropReplies(false)
 	s.awaitChildren("/locks", 0)
 	guardtest.Await[lock.BackendRecovered](t, &s.events)
@@ -265,6 +275,7 @@ func reconnectKeepsClaims(t *testing.T, s *site) {
 	held, ahead := hold(t, l, "held"), hold(t, peer, "key")
 	granted := enqueue(t.Context(), l, "key")
 	s.awaitChildren("/locks/key", 2)
+
 	for range 10 {
 		s.proxy.CutAll()
 		var others []func(*testing.T) lock.Lease
@@ -275,6 +286,7 @@ func reconnectKeepsClaims(t *testing.T, s *site) {
 			release(t, other(t))
 		}
 	}
+
 	release(t, ahead)
 	release(t, granted(t))
 	release(t, held)
@@ -304,6 +316,7 @@ func silentConnectionIsReplaced(t *testing.T, s *site) {
 			return new(net.Dialer).DialContext(ctx, network, addr)
 		}))
 	lease := hold(t, l, "held")
+
 	silent.Store(true)
 	s.proxy.BlackHole(true)
 	_, _ = l.Acquire(t.Context(), "first", lock.Options{})
@@ -319,9 +332,11 @@ func slowConnectionIsKept(t *testing.T, s *site) {
 		return new(net.Dialer).DialContext(ctx, network, addr)
 	}))
 	before := dials.Load()
+
 	s.proxy.Hold(true)
 	_, err := l.Acquire(t.Context(), "new", lock.Options{})
 	require.ErrorIs(t, err, lock.ErrUnavailable)
+
 	s.proxy.Hold(false)
 	ready(t, l)
 	require.Equal(t, before, dials.Load())
@@ -345,6 +360,7 @@ func endOfLeaseIsNoOutage(t *testing.T, s *site) {
 		}
 		return false
 	}))
+
 	var holders sync.WaitGroup
 	for i := range 30 {
 		holders.Go(func() {
@@ -355,6 +371,7 @@ func endOfLeaseIsNoOutage(t *testing.T, s *site) {
 	}
 	guardtest.Await[lock.Lost](t, &s.events)
 	holders.Wait()
+
 	s.proxy.Hold(false)
 	ready(t, l)
 	for _, event := range s.events.All() {

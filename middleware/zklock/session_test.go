@@ -61,6 +61,7 @@ func TestServiceReturnsAfterTheServerHasLostItsData(t *testing.T) {
 			return new(net.Dialer).DialContext(ctx, network, current.Load().Addr())
 		}))
 	first := hold(t, ready(t, l), "key")
+
 	current.Store(empty)
 	old.Kill()
 	require.Greater(t, hold(t, ready(t, l), "key").Fence(), first.Fence())
@@ -108,10 +109,12 @@ func isolatedServerRenewsNothing(t *testing.T, e zktest.Ensemble, srv *zktest.Se
 	l, peer := s.direct(zklock.WithSessionTimeout(shortSession)), s.direct(zklock.WithTimeout(shortSession/2))
 	lease := hold(t, l, "key")
 	hold(t, peer, "other")
+
 	for _, other := range e.Except(srv) {
 		other.Pause()
 		defer other.Resume()
 	}
+
 	deadline := time.After(shortSession)
 	require.Equal(t, http.StatusServiceUnavailable, status(peer, "other", 0))
 	select {
@@ -167,6 +170,7 @@ func failoverKeepsExclusion(t *testing.T, e zktest.Ensemble) {
 			})
 		}
 	}
+
 	awaitProgress := func() {
 		for _, count := range grants {
 			count.Store(0)
@@ -175,6 +179,7 @@ func failoverKeepsExclusion(t *testing.T, e zktest.Ensemble) {
 			require.Eventually(t, func() bool { return count.Load() >= 10 }, patience, tick)
 		}
 	}
+
 	for range testkit.Size(1, 10) {
 		awaitProgress()
 		leader := e.Leader()
@@ -183,6 +188,7 @@ func failoverKeepsExclusion(t *testing.T, e zktest.Ensemble) {
 		leader.Restart()
 		leader.AwaitServing()
 	}
+
 	stop()
 	load.Wait()
 	require.Equal(t, http.StatusTooManyRequests, status(newPod(), "long", 0))
@@ -194,10 +200,12 @@ func minorityGives503(t *testing.T, e zktest.Ensemble) {
 	newPod := func() *zklock.Locker { return ready(t, open(t, e.Addrs(), zklock.WithRoot("/minority"))) }
 	l, peer := newPod(), newPod()
 	lease := hold(t, l, "held")
+
 	followers := e.Except(e.Leader())
 	for _, srv := range followers {
 		srv.Kill()
 	}
+
 	var requests sync.WaitGroup
 	for _, pod := range []lock.Locker{l, peer} {
 		for _, key := range []string{"held", "free"} {

@@ -34,10 +34,12 @@ func TestNewReportsAllInvalidArguments(t *testing.T) {
 		assert.ErrorContains(t, err, want)
 	}
 	assert.NotContains(t, err.Error(), "secret")
+
 	for _, server := range []string{"", "a,b", "a:2181,b:2181", "a:2181/app", "zk://a", "a:0", " a:2181"} {
 		_, err := zklock.New([]string{server}, nil)
 		assert.ErrorContains(t, err, "must be one host:port", "%q", server)
 	}
+
 	for _, root := range []string{"", "/", "app", "/app/", "/a//b", "/a/../b", "/a\x00"} {
 		_, err := zklock.New(nil, zklock.WithRoot(root))
 		assert.ErrorContains(t, err, "WithRoot", "%q", root)
@@ -52,6 +54,7 @@ func TestUnreachableServerIsReportedOnce(t *testing.T) {
 		zklock.WithDialer(func(_ context.Context, _, addr string) (net.Conn, error) {
 			return nil, errors.New("no route to " + addr)
 		}))
+
 	for range 3 {
 		_, err := l.Acquire(t.Context(), "key", lock.Options{})
 		require.ErrorIs(t, err, lock.ErrUnavailable)

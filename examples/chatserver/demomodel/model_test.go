@@ -31,6 +31,7 @@ func TestCompletion(t *testing.T) {
 		{"role":"user","content":[{"type":"text","text":"good "},{"type":"image_url","image_url":{"url":"data:"}},{"type":"text","text":"morning"}]},
 		{"role":"assistant","content":null}]}`)
 	require.Equal(t, http.StatusOK, w.Code, w.Body)
+
 	answer := gjson.ParseBytes(w.Body.Bytes())
 	assert.Regexp(t, `^chatcmpl-\w+$`, answer.Get("id").String())
 	assert.Equal(t, "chat.completion", answer.Get("object").String())
@@ -60,10 +61,12 @@ func TestStream(t *testing.T) {
 		if withUsage {
 			body = `{"stream_options":{"include_usage":true},` + body[1:]
 		}
+
 		w := callModel(body)
 		require.Equal(t, http.StatusOK, w.Code)
 		assert.Equal(t, "text/event-stream; charset=utf-8", w.Header().Get("Content-Type"))
 		assert.True(t, strings.HasSuffix(w.Body.String(), "\n\ndata: [DONE]\n\n"))
+
 		var all []gjson.Result
 		for event := range strings.SplitSeq(strings.TrimSuffix(w.Body.String(), "data: [DONE]\n\n"), "\n\n") {
 			if event != "" {
@@ -77,12 +80,14 @@ func TestStream(t *testing.T) {
 			assert.False(t, chunk.Get("error").Exists(), `OpenAI's Go client treats "error":null as an error`)
 			assert.Equal(t, withUsage, chunk.Get("usage").Exists())
 		}
+
 		if withUsage {
 			last := all[len(all)-1]
 			all = all[:len(all)-1]
 			assert.Equal(t, "[]", last.Get("choices").Raw)
 			assert.EqualValues(t, len(all)-2, last.Get("usage.completion_tokens").Int())
 		}
+
 		last := all[len(all)-1]
 		assert.Equal(t, "stop", last.Get("choices.0.finish_reason").String())
 		assert.Equal(t, "{}", last.Get("choices.0.delta").Raw)
@@ -116,6 +121,7 @@ func TestQuoteIsCompleteAndBounded(t *testing.T) {
 		user := rapid.String().Draw(t, "user")
 		prompt := rapid.OneOf(rapid.String(), rapid.StringMatching(`( {0,2}[a-z]{1,3}){0,200}\s?`)).Draw(t, "prompt")
 		messages := []message{{Role: "system", Content: "be brief"}, {Role: "user", Content: "before"}, {Role: "user", Content: content(prompt)}, {Role: "assistant", Content: "yes"}}
+
 		tokens := quote(user, messages)
 		text := strings.Join(tokens, "")
 		require.GreaterOrEqual(t, len(tokens), 10)

@@ -53,6 +53,7 @@ func TestStatusFollowsEvents(t *testing.T) {
 	ok := status{"ok", 0, none}
 	failed, recovered := lock.BackendFailed{Err: lock.ErrUnavailable}, lock.BackendRecovered{}
 	grace := func(d time.Duration) lock.Event { return lock.KeptBack{For: d} }
+
 	tests := []struct {
 		name  string
 		steps []step
@@ -96,6 +97,7 @@ func TestStatusFollowsEvents(t *testing.T) {
 			{time.Minute, recovered, ok},
 		}},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -120,9 +122,11 @@ func TestStatusRoute(t *testing.T) {
 		assert.Equal(t, "nosniff", w.Header().Get("X-Content-Type-Options"))
 		return w.Body.String()
 	}
+
 	assert.Equal(t, `{"redis":"ok","seconds":0,"fallback":"local"}`, poll())
 	p.Observe(lock.BackendFailed{Err: lock.ErrUnavailable})
 	assert.Equal(t, `{"redis":"away","seconds":0,"fallback":"local"}`, poll())
+
 	p.Observe(lock.BackendRecovered{})
 	p.Observe(lock.KeptBack{Backend: "redis at 127.0.0.1:1", For: time.Hour})
 	assert.Equal(t, `{"redis":"kept_back","seconds":3600,"fallback":"local"}`, poll())

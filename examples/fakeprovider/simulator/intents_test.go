@@ -51,6 +51,7 @@ func TestIntentIsChargedAndRefundedOnce(t *testing.T) {
 		p := newPayment(t, simulator.Config{KeyLifetime: time.Hour})
 		refund := func() int { return p.send("POST", "/v1/refunds?payment_intent="+p.intent, "").Code }
 		require.Equal(t, 400, refund())
+
 		for _, step := range []struct {
 			name      string
 			after     time.Duration
@@ -74,6 +75,7 @@ func TestIntentIsChargedAndRefundedOnce(t *testing.T) {
 			require.Equal(t, step.status, p.field("status"), step.name)
 			require.Equal(t, step.charges, p.count("/charges"), step.name)
 		}
+
 		require.Equal(t, 200, refund())
 		require.Equal(t, 400, refund())
 		require.Equal(t, 1, p.count("/refunds"))
@@ -107,11 +109,13 @@ func TestOnlyTheOpenChallengeCanCharge(t *testing.T) {
 		p.confirm("threeDSecure", "")
 		return p.field("next_action.redirect_to_url.url")
 	}
+
 	replaced := open()
 	latest := open()
 	require.Equal(t, http.StatusGone, p.send("GET", replaced, "").Code)
 	require.Equal(t, http.StatusGone, p.send("POST", replaced+"?answer=approve", "").Code)
 	require.Zero(t, p.count("/charges"))
+
 	require.Equal(t, "/shop", p.send("POST", latest+"?answer=approve", "").Header().Get("Location"))
 	require.Equal(t, http.StatusGone, p.send("POST", latest+"?answer=approve", "").Code)
 	require.Equal(t, 1, p.count("/charges"))
@@ -129,6 +133,7 @@ func TestFailedWebhookIsRepeated(t *testing.T) {
 		}
 	}))
 	defer receiver.Close()
+
 	next := func() (event string) {
 		select {
 		case event = <-events:
@@ -137,6 +142,7 @@ func TestFailedWebhookIsRepeated(t *testing.T) {
 		}
 		return event
 	}
+
 	p := newPayment(t, simulator.Config{WebhookURL: receiver.URL})
 	p.confirm("good", "")
 	first := next()

@@ -27,9 +27,11 @@ func TestIdempotencyRules(t *testing.T) {
 			require.NoError(t, json.Unmarshal(send(http.MethodGet, target, "").Body.Bytes(), &entries))
 			return len(entries)
 		}
+
 		const good, declined = "/charges?order=1&card=good", "/charges?order=1&card=declined"
 		go send(http.MethodPost, good, "a")
 		synctest.Wait()
+
 		for _, step := range []struct {
 			name                     string
 			after                    time.Duration

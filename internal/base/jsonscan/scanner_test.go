@@ -85,6 +85,7 @@ func FuzzScanner(f *testing.F) {
 	} {
 		f.Add(input)
 	}
+
 	f.Fuzz(func(t *testing.T, input string) {
 		whole := scan(input, len(input)+1)
 		require.Equal(t, json.Valid([]byte(input)), whole.err == nil && whole.documents == 1)

@@ -71,9 +71,11 @@ func TestContextWithoutLagIsAnOrdinaryTimeout(t *testing.T) {
 		defer cancel()
 		child, cancelChild := context.WithCancel(ctx)
 		defer cancelChild()
+
 		time.Sleep(333 * time.Millisecond)
 		deadline, _ := child.Deadline()
 		require.Equal(t, start.Add(time.Second), deadline)
+
 		<-child.Done()
 		require.Equal(t, time.Second, time.Since(start))
 		require.Equal(t, context.DeadlineExceeded, child.Err())
@@ -111,6 +113,7 @@ func TestConnReadsAReplyThatArrivedDuringAPause(t *testing.T) {
 				defer server.Close()
 				conn := NewConn(&pausedConn{client, pauses})
 				require.NoError(t, conn.SetReadDeadline(time.Now().Add(time.Second)))
+
 				go func() { _, _ = server.Write([]byte("x")) }()
 				_, err := io.ReadFull(conn, make([]byte, 1))
 				require.NoError(t, err)

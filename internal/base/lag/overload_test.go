@@ -84,6 +84,7 @@ func TestGaugeRejectsOnlyWhileTheCongestionLasts(t *testing.T) {
 			synctest.Wait()
 			return g.Overloaded()
 		}
+
 		assert.False(t, after(2*time.Second), "one delay can be a pause")
 		assert.True(t, after(2*time.Second))
 		require.False(t, after(0))

@@ -19,6 +19,7 @@ func TestPackagesImportOnlyTheirOwnDriver(t *testing.T) {
 	const prometheus, otel = "github.com/prometheus", "go.opentelemetry.io"
 	const pgx, zookeeper = "github.com/jackc", "github.com/go-zookeeper"
 	optional := []string{goRedis, redsync, pgx, zookeeper, "github.com/gin-gonic", prometheus, otel, otel + "/otel/sdk", "github.com/stretchr"}
+
 	for pkg, drivers := range map[string][]string{
 		"memlock":     nil,
 		"once":        nil,
@@ -56,6 +57,7 @@ func TestInternalGroupsImportOnlyLowerGroups(t *testing.T) {
 		"pgserver":     nil,
 		"checks":       nil,
 	}
+
 	group := func(path string) string {
 		rest, _ := strings.CutPrefix(path, "github.com/reqlock/reqlock/internal/")
 		name, _, _ := strings.Cut(rest, "/")
@@ -64,9 +66,11 @@ func TestInternalGroupsImportOnlyLowerGroups(t *testing.T) {
 		}
 		return name
 	}
+
 	out, err := exec.Command("go", "-C", root, "list", "-f", `{{.ImportPath}} {{join .Imports " "}}`,
 		"./internal/...", "./middleware/...", "./keyfuncs", "./httplock", "./ginlock").CombinedOutput()
 	require.NoError(t, err, "%s", out)
+
 	for line := range strings.Lines(string(out)) {
 		paths := strings.Fields(line)
 		pkg, from := paths[0], group(paths[0])
@@ -76,6 +80,7 @@ func TestInternalGroupsImportOnlyLowerGroups(t *testing.T) {
 		if from != "" {
 			require.Contains(t, allowed, from, "add the new group to this test and to the architecture page")
 		}
+
 		for _, path := range paths[1:] {
 			switch to := group(path); {
 			case from == "":

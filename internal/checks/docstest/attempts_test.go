@@ -46,6 +46,7 @@ func payWithoutIntent(ctx context.Context, db *pgxpool.Pool, order string, charg
 
 func TestProviderWithoutIntentsIsCalledAgainOnlyAfterARepair(t *testing.T) {
 	require.Contains(t, read(t, "../../../docs/guides/payments.md"), attemptsTable)
+
 	ctx, url := t.Context(), pgtest.Database(t)
 	db := pgtest.Pool(t, url)
 	pgtest.Exec(t, url, "CREATE TABLE "+attemptsTable)
@@ -53,6 +54,7 @@ func TestProviderWithoutIntentsIsCalledAgainOnlyAfterARepair(t *testing.T) {
 	locks, err := pglock.New(db)
 	require.NoError(t, err)
 	defer locks.Close()
+
 	guard, err := preset.Payments(locks, preset.PaymentsConfig{
 		User:     keyfuncs.Header("User"),
 		Resource: keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Header("Order")),
@@ -74,6 +76,7 @@ func TestProviderWithoutIntentsIsCalledAgainOnlyAfterARepair(t *testing.T) {
 		})).ServeHTTP(w, r)
 		return w
 	}
+
 	timeOut := func(order string) (operation string) {
 		calls = nil
 		require.Equal(t, http.StatusPaymentRequired, pay(order, "a", errDeclined).Code)

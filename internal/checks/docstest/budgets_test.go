@@ -64,6 +64,7 @@ func TestBudgetDocsJob(t *testing.T) {
 	}), false)
 	budget, err := budgetSetup(memlock.New(), keyfuncs.Path, keyfuncs.Path)
 	require.NoError(t, err)
+
 	require.NoError(t, budgetJob(ctx, budget, month, func(ctx context.Context) error {
 		r, err := http.NewRequestWithContext(ctx, http.MethodPost, provider.URL, strings.NewReader(`{"model":"large","messages":[]}`))
 		require.NoError(t, err)

@@ -37,6 +37,7 @@ func checkCommand(t *testing.T, page, module, args string) {
 		if pattern == "^$" {
 			continue
 		}
+
 		functions := slices.DeleteFunc(testFunctions(t, module, args), func(name string) bool {
 			return strings.HasPrefix(name, "Benchmark") != (flag[1] == "bench")
 		})
@@ -44,6 +45,7 @@ func checkCommand(t *testing.T, page, module, args string) {
 		if !strings.Contains(pattern, "(") {
 			names = strings.Split(pattern, "|")
 		}
+
 		for _, name := range names {
 			found := slices.ContainsFunc(functions, regexp.MustCompile(name).MatchString)
 			assert.True(t, found, "%s: -%s=%s matches nothing in: go test %s", page, flag[1], name, args)
@@ -58,6 +60,7 @@ func testFunctions(t *testing.T, module, args string) (names []string) {
 	if tags := buildTags.FindStringSubmatch(args); tags != nil {
 		target.BuildTags = strings.Split(tags[1], ",")
 	}
+
 	for _, arg := range strings.Fields(args) {
 		if arg != "." && !strings.HasPrefix(arg, "./") {
 			continue
@@ -68,6 +71,7 @@ func testFunctions(t *testing.T, module, args string) (names []string) {
 			if !selected {
 				continue
 			}
+
 			compiled, err := target.MatchFile(filepath.Split(file))
 			require.NoError(t, err)
 			if !compiled {

@@ -35,15 +35,18 @@ var sources = []string{
 func TestDocs(t *testing.T) {
 	t.Chdir("../../..")
 	compiled := readUnindented(t, sources...)
+
 	for _, page := range glob(t, pages...) {
 		text := read(t, page)
 		for _, block := range goCode.FindAllStringSubmatch(text, -1) {
 			assert.True(t, strings.Contains(compiled, unindent(block[1])), "%s: no source file compiles this code:\n%s", page, block[1])
 		}
+
 		for _, to := range link.FindAllStringSubmatch(code.ReplaceAllString(text, ""), -1) {
 			if strings.Contains(to[1], "://") {
 				continue
 			}
+
 			target := page
 			path, anchor, _ := strings.Cut(to[1], "#")
 			if path != "" {

@@ -43,6 +43,7 @@ var rowChecks = map[string]func(t *testing.T, s comparedService, cell string){
 func TestComparisonOfGuardsIsTrue(t *testing.T) {
 	header, rows := readTable(t, "../../../docs/how-it-works.md")
 	require.Len(t, rows, len(rowChecks))
+
 	for _, row := range rows {
 		check := rowChecks[row[0]]
 		require.NotNil(t, check, "no check for the row %q", row[0])
@@ -82,6 +83,7 @@ func checkDuplicates(t *testing.T, s comparedService, cell string) {
 		assert.Equal(t, "runs", pod.outcome())
 		return
 	}
+
 	for part, change := range map[string]sitetest.Change{
 		"key":             sitetest.Path("/other"),
 		"user":            sitetest.Set("X-User", "other"),
@@ -91,6 +93,7 @@ func checkDuplicates(t *testing.T, s comparedService, cell string) {
 		compared := part == "key" || strings.Contains(cell, part)
 		assert.Equal(t, compared, pod.outcome(change) != "replay", part)
 	}
+
 	withoutHeader := pod.outcome(func(r *http.Request) { r.Header.Del("Idempotency-Key") })
 	assert.Equal(t, strings.Contains(cell, "required"), withoutHeader == "400 bad_idempotency_key", withoutHeader)
 }
@@ -127,6 +130,7 @@ func checkLongestRun(t *testing.T, s comparedService, cell string) {
 	w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", nil)
 	r.Header.Set("X-User", "ann")
 	r.Header.Set("Idempotency-Key", "first")
+
 	start := time.Now()
 	guard.Serve(w, r, workFor(2*time.Hour))
 	if cell == "unlimited" {
@@ -144,6 +148,7 @@ func checkRetention(t *testing.T, s comparedService, cell string) {
 		defer pod.locks.Close()
 		return pod.outcome()
 	}
+
 	attempt()
 	if cell != "–" {
 		time.Sleep(durationIn(t, cell) - time.Second)
@@ -162,6 +167,7 @@ func checkResumeLog(t *testing.T, s comparedService, cell string) {
 		defer pod.locks.Close()
 		return pod.post(changes...).Text
 	}
+
 	firstID := regexp.MustCompile(`id: (\S+)`).FindStringSubmatch(stream())
 	if cell == "–" {
 		assert.Nil(t, firstID)
@@ -172,6 +178,7 @@ func checkResumeLog(t *testing.T, s comparedService, cell string) {
 	reconnect := sitetest.Set("Last-Event-ID", firstID[1])
 	time.Sleep(durationIn(t, cell) - time.Second)
 	assert.Contains(t, stream(reconnect), "data: two")
+
 	time.Sleep(2 * time.Second)
 	assert.Contains(t, stream(reconnect), "stream_gone")
 }
@@ -182,11 +189,13 @@ func checkDisconnect(t *testing.T, s comparedService, cell string) {
 		<-r.Context().Done()
 		causes <- context.Cause(r.Context())
 	})
+
 	ctx, disconnect := context.WithTimeout(t.Context(), time.Second)
 	defer disconnect()
 	pod.post(sitetest.Context(ctx))
 	start := time.Now()
 	cause := <-causes
+
 	switch {
 	case time.Since(start) == 0:
 		assert.Equal(t, cell, "is cancelled")
@@ -237,12 +246,14 @@ func readTable(t *testing.T, page string) (header []string, rows [][]string) {
 		if !strings.HasPrefix(line, "| ") {
 			continue
 		}
+
 		var row []string
 		for cell := range strings.SplitSeq(strings.Trim(line, "|\n"), "|") {
 			row = append(row, strings.TrimSpace(strings.ReplaceAll(cell, "`", "")))
 		}
 		rows = append(rows, row)
 	}
+
 	require.NotEmpty(t, rows, "%s has no table", page)
 	return rows[0], rows[1:]
 }

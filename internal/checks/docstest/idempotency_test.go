@@ -133,6 +133,7 @@ func TestEarlyRetryWaitsForTheResult(t *testing.T) {
 		var orders orderCounter
 		var attempts sync.WaitGroup
 		locks := memlock.New()
+
 		for range 2 {
 			guard, err := waitingRetriesGuard(locks, keyfuncs.Const("ann"))
 			require.NoError(t, err)

@@ -58,6 +58,7 @@ func TestMigrationKeepsTheMutexName(t *testing.T) {
 	serve := func(h http.Handler) {
 		h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/orders/eu:42/pay", nil))
 	}
+
 	old := gin.New()
 	routeBeforeMigration(old, redsync.New(goredis.NewPool(srv.Client())), pay)
 	serve(old)

@@ -80,6 +80,7 @@ func TestTableOfKeyFunctionsIsTrue(t *testing.T) {
 		{keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order")), "order:42", asAnn},
 		{keyfuncs.FirstOf(keyfuncs.Header("X-Session"), keyfuncs.Query("session")), "s1", asAnn},
 	}
+
 	identify := func(c *gin.Context) { c.Set("userID", "ann") }
 	form := sitetest.Set("Content-Type", "application/x-www-form-urlencoded")
 	for _, c := range cases {

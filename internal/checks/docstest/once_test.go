@@ -48,10 +48,12 @@ func TestScheduledJobDoesNotOverlapItsNextPeriod(t *testing.T) {
 	runner, err := once.New(locks, "reports", time.Hour)
 	require.NoError(t, err)
 	count := func(context.Context) (int, error) { runs++; return runs, nil }
+
 	require.NoError(t, onceSchedule(t.Context(), locks, runner, "March", func(ctx context.Context) (int, error) {
 		require.ErrorIs(t, onceSchedule(t.Context(), locks, runner, "April", count), lock.ErrBusy)
 		return count(ctx)
 	}))
+
 	for _, period := range []string{"March", "April", "April"} {
 		require.NoError(t, onceSchedule(t.Context(), locks, runner, period, count))
 	}

@@ -53,6 +53,7 @@ func (s *simulation) send(c sender) (resp response) {
 			c.pod, c.leaveAfter, c.timeout = (c.pod+1)%podCount, 0, 0
 			time.Sleep(time.Second)
 		}
+
 		req := c.newRequest(http.MethodPost, "", must(json.Marshal(c.body)))
 		req.Header.Set("Idempotency-Key", c.operation.idempotencyKey)
 		req.Header.Set("X-Request-Id", c.id) // for the history; no guard compares this header
@@ -66,6 +67,7 @@ func (s *simulation) send(c sender) (resp response) {
 		} else {
 			resp = response{}
 		}
+
 		start := time.Now()
 		s.roundTrip(c, req, &resp)
 		if c.timeout > 0 && time.Since(start) >= c.timeout && resp.status != 0 {
@@ -73,6 +75,7 @@ func (s *simulation) send(c sender) (resp response) {
 			// As without a guard, the outer middleware must tell its own client about the timeout.
 			resp.cleanEnd = resp.cleanEnd && len(resp.events) == c.steps
 		}
+
 		s.locked(func() { s.checkResponse(c.message, resp) })
 		if resp.looksComplete() || slices.Contains(finalReasons, resp.reason) {
 			break
@@ -114,6 +117,7 @@ func (s *simulation) roundTrip(c sender, req *http.Request, resp *response) {
 	s.locked(func() {
 		s.logf("%s, user %s, Idempotency-Key %s, TTL %v, timeout %v", name, c.user, c.operation.idempotencyKey, c.ttl, c.timeout)
 	})
+
 	start := time.Now()
 	received, err := p.client.Do(req.WithContext(ctx))
 	if err == nil {
@@ -121,6 +125,7 @@ func (s *simulation) roundTrip(c sender, req *http.Request, resp *response) {
 		err = resp.read(received)
 	}
 	resp.cleanEnd = err == nil
+
 	s.locked(func() {
 		s.logf("%s receives %+v, error %v", name, *resp, err)
 		if resp.reason == "unavailable" && c.timeout == 0 { // an outer deadline can have the same reason
@@ -158,6 +163,7 @@ func (r *response) readEvents(body io.Reader) error {
 		} else if err != nil {
 			return err
 		}
+
 		switch field, value, _ := strings.Cut(strings.TrimSuffix(line, "\n"), ": "); field {
 		case "id":
 			id = value

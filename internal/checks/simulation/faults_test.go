@@ -57,12 +57,14 @@ func (s *simulation) scheduleFaults(random *rand.Rand, busy []moment) {
 		if random.IntN(4) == 0 {
 			length += ttl * 5 / 6
 		}
+
 		victims := []int{target.pod}
 		if kind == deadPod {
 			closesSockets := random.IntN(2) == 0
 			s.after(at, func() { s.kill(victims[0], closesSockets, length) })
 			continue
 		}
+
 		if random.IntN(5) == 0 {
 			victims = random.Perm(podCount)
 		}
@@ -74,6 +76,7 @@ func (s *simulation) scheduleFaults(random *rand.Rand, busy []moment) {
 		case worsening: // around the time that a renewal has
 			d.replyDelay, length = between(random, ttl/4, ttl*2/3), ttl/3
 		}
+
 		s.after(at, func() {
 			s.locked(func() {
 				s.noteFault(kind, "pods %v, servers %v, for %v, delays %v and %v", victims, d.servers, length, d.requestDelay, d.replyDelay)
@@ -105,6 +108,7 @@ func (s *simulation) disturb(p *pod, d disturbance, length time.Duration) {
 	if !p.alive() {
 		return
 	}
+
 	d.from, d.to = time.Now(), time.Now().Add(length)
 	p.disturbances = append(p.disturbances, &d)
 	s.applyDisturbances(p, d.servers)
@@ -116,6 +120,7 @@ func (s *simulation) disturb(p *pod, d disturbance, length time.Duration) {
 	case worsening:
 		s.after(length, func() { s.disturb(p, disturbance{kind: silentRequests, servers: d.servers}, ttl) })
 	}
+
 	s.after(length, func() {
 		s.locked(func() {
 			s.logf("%v: %s ends on servers %v", p, d.kind, d.servers)
@@ -138,6 +143,7 @@ func (s *simulation) applyDisturbances(p *pod, servers []int) {
 				requests, replies = requests+d.requestDelay, replies+d.replyDelay
 			}
 		}
+
 		link := p.redis.To(server)
 		link.Delay(requests, replies)
 		if active[silence] {
@@ -178,10 +184,12 @@ func (s *simulation) kill(index int, closesSockets bool, downtime time.Duration)
 	if !wasAlive {
 		return
 	}
+
 	if closesSockets {
 		p.redis.Cut()
 	}
 	s.tasks.Go(p.stop)
+
 	time.Sleep(downtime)
 	next := s.startPod(index)
 	s.locked(func() { s.pods[index] = next })

@@ -25,6 +25,7 @@ func (s *simulation) stream(w http.ResponseWriter, r *http.Request) {
 		_, _ = fmt.Fprintf(w, "data: %s\n\n", data)
 		_ = http.NewResponseController(w).Flush()
 	}
+
 	const chunk = `{"object":"chat.completion.chunk","choices":[{"index":0,"delta":{"content":%q},"finish_reason":%s}]}`
 	s.work(r.Context(), s.messageOf(r), func(event string, last bool) {
 		w.Header().Set("Content-Type", "text/event-stream")
@@ -48,6 +49,7 @@ func (s *simulation) pay(w http.ResponseWriter, r *http.Request) {
 func (s *simulation) consume(w http.ResponseWriter, r *http.Request, jobs *once.Runner) {
 	m := s.messageOf(r)
 	events, _, err := once.Do(r.Context(), jobs, m.key, func(ctx context.Context) ([]string, error) { return s.collect(ctx, m) })
+
 	var body responseBody
 	switch {
 	case err == nil:
@@ -97,6 +99,7 @@ func (s *simulation) work(ctx context.Context, m *message, emit func(event strin
 	go s.watchLease(r, ended)
 	defer close(ended)
 	defer func() { s.endRun(r, finished) }()
+
 	if reservation, ok := quota.From(ctx); ok {
 		defer func() {
 			s.locked(func() { r.settling = true })
@@ -110,6 +113,7 @@ func (s *simulation) work(ctx context.Context, m *message, emit func(event strin
 	if m.losesLease {
 		s.disturb(r.visit.pod, disturbance{kind: silence, servers: s.allServers()}, ttl+time.Second)
 	}
+
 	for step := range m.steps {
 		if !base.Sleep(ctx, m.stepTime) {
 			return false
@@ -122,6 +126,7 @@ func (s *simulation) work(ctx context.Context, m *message, emit func(event strin
 func (s *simulation) beginRun(ctx context.Context, m *message) *run {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	lease, _ := lock.From(ctx)
 	r := &run{
 		id: "run" + strconv.Itoa(len(s.runs)), message: m, visit: ctx.Value(visitKey{}).(*visit),
@@ -130,6 +135,7 @@ func (s *simulation) beginRun(ctx context.Context, m *message) *run {
 	if !r.visit.pod.alive() { // the goroutines of a dead pod still exist, but must have no effect
 		panic(http.ErrAbortHandler)
 	}
+
 	s.logf("%v begins", r)
 	context.AfterFunc(ctx, func() { s.locked(func() { r.cancelled = time.Now() }) })
 	s.checkExclusion(r)

@@ -49,6 +49,7 @@ func (s *simulation) watchLease(r *run, ended <-chan struct{}) {
 			})
 			return
 		}
+
 		if left > r.message.ttl {
 			s.locked(func() {
 				if r.holding() {
@@ -67,12 +68,14 @@ func (s *simulation) storedLock(key string) (token string, left time.Duration) {
 	if s.locker == "redsynclock" {
 		name = "reqlock:mutex:" + key
 	}
+
 	ttls := make(map[string][]time.Duration)
 	for _, server := range s.store.Servers {
 		if token, err := server.Get(name); err == nil {
 			ttls[token] = append(ttls[token], server.TTL(name))
 		}
 	}
+
 	majority := 1
 	if s.topology == bubble.Quorum {
 		majority = 2

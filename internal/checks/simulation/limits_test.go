@@ -36,6 +36,7 @@ func (s *simulation) checkCapacity(r *run) {
 	if r.message.route != chatRoute {
 		return
 	}
+
 	var inPool, ofUser, concurrent int
 	for _, other := range s.runsWhere(func(other *run) bool { return other.message.route == chatRoute }) {
 		if other.working() {
@@ -50,6 +51,7 @@ func (s *simulation) checkCapacity(r *run) {
 			concurrent++
 		}
 	}
+
 	switch {
 	case r.message.user == "small" && ofUser >= smallBudget:
 		s.violation("%v exceeds the limit of %d requests", r, smallBudget)
@@ -67,6 +69,7 @@ func (s *simulation) checkBudgets() {
 		balance, err := s.pod(0).budget.Balance(s.t.Context(), quota.Account{Subject: name}, tokenLimit)
 		require.NoError(s.t, err)
 		charges, unsettled := int(balance.Used%reservedTokens), int(balance.Used/reservedTokens)
+
 		s.locked(func() {
 			all := s.runsWhere(func(r *run) bool { return r.message.route == chatRoute && r.message.user == name })
 			settled := 0
@@ -78,6 +81,7 @@ func (s *simulation) checkBudgets() {
 			if charges < settled || charges > len(all) {
 				s.violation("the user %s has %d charges for %d to %d runs", name, charges, settled, len(all))
 			}
+
 			doubtful := s.doubtfulVisits(func(m *message) bool { return m.route == chatRoute && m.user == name })
 			if unsettled > doubtful {
 				s.violation("the user %s has %d unsettled reservations, but only %d requests on pods that died", name, unsettled, doubtful)

@@ -88,6 +88,7 @@ func (s *simulation) scheduleLoad(random *rand.Rand) (busy []moment) {
 		if r == chatRoute { // enough to exceed the pool, and the concurrency limit of one user
 			size = 1 + random.IntN(poolSize+2)
 		}
+
 		for i := range size {
 			m := s.newMessage(r, key)
 			m.steps, m.stepTime = 1+random.IntN(4), between(random, time.Millisecond, 300*time.Millisecond)
@@ -102,6 +103,7 @@ func (s *simulation) scheduleLoad(random *rand.Rand) (busy []moment) {
 				m.steps += 2 // so that there is something to resume
 				m.key, m.user = fmt.Sprint(r, random.IntN(6)), users[(burst+i/(concurrentRuns+1))%len(users)]
 			}
+
 			start := at + between(random, 0, 300*time.Millisecond)
 			busy = append(busy, s.scheduleSenders(random, m, start)...)
 			if r == chatRoute && random.IntN(4) == 0 {
@@ -113,6 +115,7 @@ func (s *simulation) scheduleLoad(random *rand.Rand) (busy []moment) {
 			}
 		}
 	}
+
 	s.scheduleLatePayments(random)
 	s.scheduleHandoffs(random)
 	return append(busy, s.scheduleLongHolders(random)...)
@@ -137,6 +140,7 @@ func (s *simulation) scheduleSenders(random *rand.Rand, m *message, at time.Dura
 	if hasDuplicate := random.IntN(2) == 0; hasDuplicate && (m.route == joinRoute || m.route.recorded()) {
 		starts = append(starts, at+between(random, 0, length))
 	}
+
 	for _, start := range starts {
 		c := sender{message: m, pod: random.IntN(podCount), attempts: 3}
 		switch early, dice := between(random, latency, length+8*latency), random.IntN(8); {
@@ -205,6 +209,7 @@ func (s *simulation) scheduleLatePayments(random *rand.Rand) {
 		if !m.losesLease {
 			m.stepTime += maxHold - ttl
 		}
+
 		at, pod := between(random, 0, duration), random.IntN(podCount)
 		if i == 1 { // after the other faults, which could prevent this kind of fault
 			at = duration + 3*ttl

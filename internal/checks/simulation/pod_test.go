@@ -76,6 +76,7 @@ func (s *simulation) startPod(index int) *pod {
 	if s.hasStreams() {
 		p.pool = must(slots.New(p.locks, slots.Config{Name: "model", Size: poolSize, Wait: wait}))
 	}
+
 	newRouter := s.newServeMux
 	if index == ginPod {
 		newRouter = s.newGinRouter
@@ -84,6 +85,7 @@ func (s *simulation) startPod(index int) *pod {
 	for _, leaseTTL := range []time.Duration{ttl, shortTTL} {
 		routers[leaseTTL.String()] = newRouter(p, s.newGuards(p, leaseTTL))
 	}
+
 	p.server = &http.Server{Handler: routers, ErrorLog: log.New(serverLog{s}, "", 0)}
 	p.client, p.clients = bubble.Serve(s.t, p.server)
 	return p
@@ -114,6 +116,7 @@ func (s *simulation) observer(p *pod) lock.Observer {
 		if !p.alive() {
 			return
 		}
+
 		s.logf("%v: %T%+v", p, event, event)
 		if lost, ok := event.(lock.Lost); ok {
 			v := ctx.Value(visitKey{}).(*visit)

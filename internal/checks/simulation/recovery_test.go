@@ -17,6 +17,7 @@ func (s *simulation) checkRecovery() {
 			s.locked(func() { s.violation("the key %s is still locked for %v", r.key, left) })
 		}
 	}
+
 	for pod := range podCount {
 		for i, r := range routes {
 			m := s.newMessage(r, string(r)+"0")
@@ -29,6 +30,7 @@ func (s *simulation) checkRecovery() {
 			time.Sleep(100 * latency) // the client gets a final event before the guard has released the key
 		}
 	}
+
 	if s.hasStreams() {
 		s.checkSlotsAreFree()
 	}
@@ -44,6 +46,7 @@ func (s *simulation) checkSlotsAreFree() {
 		}
 		held = append(held, slot)
 	}
+
 	for _, slot := range held {
 		slot.Release()
 	}
@@ -55,6 +58,7 @@ func (s *simulation) checkProgress() {
 	const minFaults = 90 // more than 500 on the six back ends
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	sent, served := make(map[route]int), make(map[route]int)
 	total := 0
 	for _, m := range s.messages {
@@ -65,6 +69,7 @@ func (s *simulation) checkProgress() {
 		}
 	}
 	s.t.Logf("served %d of %d messages: %v of %v; faults: %v", total, len(s.messages), served, sent, s.faults)
+
 	if total*100 < minPercent*len(s.messages) {
 		s.violation("only %d of %d messages were served", total, len(s.messages))
 	}
@@ -76,6 +81,7 @@ func (s *simulation) checkProgress() {
 	if s.reuses == 0 {
 		s.violation("no request was rejected for reusing an Idempotency-Key")
 	}
+
 	faults := 0
 	for _, kind := range allFaults {
 		faults += s.faults[kind]

@@ -60,6 +60,7 @@ func (s *simulation) checkRecords() {
 		if !m.route.recorded() {
 			continue
 		}
+
 		var finished []*run
 		var mustRun bool
 		s.locked(func() {
@@ -71,6 +72,7 @@ func (s *simulation) checkRecords() {
 		if len(finished) == 0 && !mustRun {
 			continue
 		}
+
 		resp := s.send(sender{message: m, pod: i % podCount, attempts: 1})
 		s.locked(func() {
 			switch {
@@ -107,11 +109,13 @@ func mustBeRecorded(r *run) bool {
 func (s *simulation) checkRuns() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	latest := make(map[*operation]*run)
 	for _, r := range s.runs {
 		m := r.message
 		earlier := latest[m.operation]
 		latest[m.operation] = r
+
 		// The function of once.Do runs again after it has returned an error.
 		failedJob := earlier != nil && m.route == jobRoute && earlier.cause != nil && !earlier.finished && !earlier.ended.After(r.started)
 		if earlier != nil && m.route.recorded() && !failedJob {
@@ -130,6 +134,7 @@ func (s *simulation) checkStop(r *run) {
 	if errors.Is(r.cause, lock.ErrInterrupted) && op.stopSent.IsZero() {
 		s.violation("%v was interrupted without a Stop", r)
 	}
+
 	stopHasExpired := r.visit.arrived.Sub(op.stopSent) > time.Minute
 	diedFirst := !p.alive() && !p.died.After(r.ended)
 	if op.stopped.IsZero() || stopHasExpired || diedFirst || p.disturbed(r.visit.arrived.Add(-ttl), r.ended) {

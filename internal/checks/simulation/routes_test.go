@@ -32,6 +32,7 @@ func (s *simulation) newGuards(p *pod, leaseTTL time.Duration) guards {
 		return append(more, middleware.WithTTL(leaseTTL), middleware.WithWait(wait), middleware.WithCaller(user),
 			middleware.WithDeny(middleware.OpenAIErrors), middleware.WithObserver(s.observer(p)))
 	}
+
 	sharer := must(join.For(p.locks))
 	outageWait := middleware.WithOutageWait(ttl / 2)
 	payments := preset.PaymentsConfig{User: user, Resource: pathKey}
@@ -82,6 +83,7 @@ func (s *simulation) newGinRouter(p *pod, g guards) http.Handler {
 		})
 		s.outerMiddleware(p, next).ServeHTTP(c.Writer, c.Request)
 	})
+
 	for r, guard := range g.byRoute {
 		router.POST(fmt.Sprintf("/%s/:key", r), ginlock.Wrap(guard), gin.WrapF(s.handler(r)))
 	}
@@ -108,12 +110,14 @@ func (s *simulation) outerMiddleware(p *pod, next http.Handler) http.Handler {
 			s.visits = append(s.visits, v)
 		})
 		defer s.locked(func() { v.left = time.Now() })
+
 		ctx := context.WithValue(r.Context(), visitKey{}, v)
 		if timeout, err := time.ParseDuration(r.Header.Get("Timeout")); err == nil {
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithTimeout(ctx, timeout)
 			defer cancel()
 		}
+
 		next.ServeHTTP(w, r.WithContext(ctx))
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			w.WriteHeader(http.StatusGatewayTimeout)

@@ -22,6 +22,7 @@ func TestClusterReportsEveryMaster(t *testing.T) {
 	for _, srv := range cluster.Servers() {
 		awaitSubscribers(t, srv, channel, 2)
 	}
+
 	for i, master := range cluster.Masters() {
 		f.abandon(client, cluster.Key(master, "order"))
 		f.awaitExpired(i + 1)
@@ -50,6 +51,7 @@ func TestQuorumReportsOncePerLease(t *testing.T) {
 	require.NoError(t, err)
 	defer l.Close()
 	awaitSubscribers(t, masters[0], channel, 1)
+
 	want := []lock.Expired{{Name: "reqlock:{a}:lock"}, {Name: "reqlock:{b}:lock"}}
 	for i, e := range want {
 		for _, client := range clients {

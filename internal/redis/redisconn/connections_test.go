@@ -21,6 +21,7 @@ func TestClosedConnectionsWithoutASocketFailOnlyOneCommand(t *testing.T) {
 		endpoint := redisconn.FromOptions(link.Options(), redisconn.DefaultTimeout, redis.NewClient)
 		defer endpoint.Close()
 		client := endpoint.NewClient(poolSize)
+
 		link.Delay(time.Millisecond, time.Millisecond)
 		var wg sync.WaitGroup
 		for range poolSize {

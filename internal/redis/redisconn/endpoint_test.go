@@ -48,6 +48,7 @@ func failHandshakes(t *testing.T, reply string) (allClosed func() bool) {
 	endpoint := redisconn.FromClient(app, 50*time.Millisecond)
 	t.Cleanup(func() { _ = endpoint.Close() })
 	client := endpoint.NewClient(2)
+
 	for range commands {
 		require.Error(t, client.Ping(t.Context()).Err())
 	}

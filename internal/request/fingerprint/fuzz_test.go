@@ -32,12 +32,14 @@ func FuzzMultipart(f *testing.F) {
 	f.Add("--@\r\nA: b\r\n\r\none\r\n--@\r\n\r\ntwo\r\n--@--\r\n", "x", "y")
 	f.Add("--@\r\n\r\none\r\n--x \r\n\r\ntwo\r\n--@--", "x", "y")
 	f.Add("--@\r\n\r\n--x--\r\n--@--", "x", "y")
+
 	f.Fuzz(func(t *testing.T, template, first, second string) {
 		upload := func(boundary string) (string, []string) {
 			body := strings.ReplaceAll(template, "@", boundary)
 			contentType := mime.FormatMediaType("multipart/form-data", map[string]string{"boundary": boundary})
 			return sum(request("Content-Type", contentType), body), parts(body, boundary)
 		}
+
 		sumA, partsA := upload(first)
 		sumB, partsB := upload(second)
 		if sumA == sumB && partsA != nil && partsB != nil {
@@ -69,12 +71,14 @@ func FuzzForwardingHeaders(f *testing.F) {
 	f.Add("192.0.2.1:80, [2001:db8::1]:443")
 	f.Add(`for="[::1]:1";host="`)
 	clientIP := keyfuncs.RemoteIP(netip.MustParsePrefix("10.0.0.0/8"))
+
 	f.Fuzz(func(t *testing.T, sent string) {
 		for name, format := range map[string]string{"X-Forwarded-For": "%s, %s", "Forwarded": `%s, for="%s"`} {
 			from := func(address string) string { return sum(request(name, fmt.Sprintf(format, sent, address)), "") }
 			require.Equal(t, from("203.0.113.7:1"), from("203.0.113.7:2"))
 			require.NotEqual(t, from("203.0.113.7:1"), from("203.0.113.8:1"))
 		}
+
 		key, err := clientIP(request("X-Forwarded-For", sent+", 203.0.113.7"))
 		require.NoError(t, err)
 		require.Equal(t, "203.0.113.7", key)

@@ -51,6 +51,7 @@ func (g *generator) fingerprint() string {
 	if !g.rules.ByCaller {
 		g.addCredentials(r)
 	}
+
 	contentType, body := g.body()
 	r.Header.Set("Content-Type", contentType+"; version="+g.value("parameter of Content-Type"))
 	sum, _ := g.rules.Sum(r, body)
@@ -86,6 +87,7 @@ func (g *generator) body() (contentType string, body []byte) {
 		g.writeContent(&buffer, "body")
 		return "text/plain", buffer.Bytes()
 	}
+
 	form := multipart.NewWriter(&buffer)
 	require.NoError(g.t, form.SetBoundary("boundary"))
 	for range g.few() {

@@ -79,6 +79,7 @@ func TestParseKey(t *testing.T) {
 		{"Latin-1", []string{"cl\xe9"}, "", invisible},
 		{"C1 control", []string{"\"\x85\""}, "", invisible},
 	}
+
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			key, err := Parse(tt.lines)
@@ -112,6 +113,7 @@ func FuzzParseKey(f *testing.F) {
 	for _, line := range []string{"", "bare", `"quoted"`, `"\"\\"`, `"\a"`, `"a";v=1`, `"`, "é", "a\x00b", strings.Repeat("x", 256)} {
 		f.Add(line)
 	}
+
 	f.Fuzz(func(t *testing.T, line string) {
 		key, err := Parse([]string{line})
 		if err != nil {
@@ -124,12 +126,14 @@ func FuzzParseKey(f *testing.F) {
 		}
 		require.True(t, len(key) >= 1 && len(key) <= maxKey)
 		require.Empty(t, strings.Trim(key, " "+visible))
+
 		again, err := Parse([]string{quote(key)})
 		require.NoError(t, err)
 		require.Equal(t, key, again)
 		if line = strings.Trim(line, " "); line[0] != '"' {
 			require.Equal(t, line, key)
 		}
+
 		_, err = Parse([]string{line, line})
 		require.Error(t, err)
 	})

@@ -21,12 +21,14 @@ func TestElasticLimit(t *testing.T) {
 	} {
 		block := make([]byte, blocks.MaxSize)
 		_, _ = rand.NewChaCha8([32]byte{}).Read(block[:tt.randomBytes])
+
 		var b blocks.Buffer
 		for limit.Allows(&b) {
 			blocks.Write(&b, block)
 			b.Pack(b.Size())
 		}
 		assert.InEpsilon(t, tt.allowed, b.Size(), 0.1, name)
+
 		b.CloseBlock()
 		b.Drop(len(b.Blocks()))
 		assert.Zero(t, b.Memory(), name)
@@ -59,6 +61,7 @@ func FuzzParse(f *testing.F) {
 	f.Add("\x02\x01\x02\x80hi") // an incomplete flush point
 	// A flush point with more than 64 bits.
 	f.Add("\x02\x0b\x02" + strings.Repeat("\xff", 11) + "hi")
+
 	f.Fuzz(func(t *testing.T, stored string) {
 		block, _, err := blocks.Parse(stored)
 		size := 0
@@ -83,6 +86,7 @@ func TestSharingBuffersKeepTheirOwnBytes(t *testing.T) {
 		shared := new(blocks.Shared)
 		buffers := [3]blocks.Buffer{{Shared: shared}, {Shared: shared}, {Shared: shared}}
 		var want [3]strings.Builder
+
 		for range 60 {
 			event := strings.Repeat(fmt.Sprint(random.IntN(3)), 200)
 			for _, i := range random.Perm(len(buffers)) {
@@ -99,6 +103,7 @@ func TestSharingBuffersKeepTheirOwnBytes(t *testing.T) {
 				}
 			}
 		}
+
 		for i, b := range buffers {
 			var got []byte
 			for _, block := range b.Blocks() {
@@ -106,6 +111,7 @@ func TestSharingBuffersKeepTheirOwnBytes(t *testing.T) {
 			}
 			require.True(t, want[i].String() == string(got), "bytes of buffer %d", i)
 			require.GreaterOrEqual(t, b.Memory(), b.Size())
+
 			b.CloseBlock()
 			b.Drop(len(b.Blocks()))
 			require.Zero(t, b.Memory())

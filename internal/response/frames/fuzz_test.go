@@ -23,6 +23,7 @@ func FuzzFrame(f *testing.F) {
 	} {
 		f.Add(string(frame))
 	}
+
 	f.Fuzz(func(t *testing.T, data string) {
 		frame := frames.Frame(data)
 		require.Equal(t, data, string(frame.Kind())+frame.Payload())
@@ -35,6 +36,7 @@ func FuzzFrame(f *testing.F) {
 			return
 		}
 		require.NoError(t, frames.Encode(frames.Head, &head).Decode(&again))
+
 		want, got := make(http.Header), make(http.Header)
 		head.Header.Apply(want)
 		again.Header.Apply(got)

@@ -33,6 +33,7 @@ func record(t *testing.T, w http.ResponseWriter) *recording {
 	client, leave := context.WithCancelCause(t.Context())
 	run, end := context.WithCancelCause(t.Context())
 	r.leave, r.end = leave, end
+
 	r.recorder, r.w = transcript.NewRecorder(w, transcript.Recording{
 		Transcript: r.transcript,
 		Reader:     newReader(t, r.transcript),
@@ -60,11 +61,13 @@ func (r *recording) copyTo(t *testing.T, h http.Header) (*httptest.ResponseRecor
 	for name, lines := range h {
 		w.Header()[name] = lines
 	}
+
 	reader := newReader(t, r.transcript)
 	head, err := reader.Head(t.Context())
 	if err != nil {
 		return w, err
 	}
+
 	head.Header.Apply(w.Header())
 	w.WriteHeader(head.Status)
 	return w, transcript.Send(t.Context(), w, reader)
@@ -76,6 +79,7 @@ func TestRecorderKeepsTheResponse(t *testing.T) {
 	own.Header().Set("Vary", "Origin")
 	own.Header().Set("X-Outer", "outer")
 	r := record(t, own)
+
 	h := r.w.Header()
 	h.Set("X-Handler", "a")
 	h.Add("Vary", "Accept")
@@ -85,6 +89,7 @@ func TestRecorderKeepsTheResponse(t *testing.T) {
 	r.w.WriteHeader(http.StatusCreated)
 	r.w.WriteHeader(http.StatusTeapot)
 	h.Set("X-Handler", "too late")
+
 	n, err := io.WriteString(r.w, "some ")
 	require.NoError(t, err)
 	require.Equal(t, 5, n)
@@ -92,6 +97,7 @@ func TestRecorderKeepsTheResponse(t *testing.T) {
 	m, err := r.w.(io.StringWriter).WriteString("text")
 	require.NoError(t, err)
 	require.Equal(t, 4, m)
+
 	h.Set("X-Sum", "9")
 	h.Set(http.TrailerPrefix+"X-Also", "b")
 	require.NoError(t, r.recorder.Finish(nil))
@@ -103,6 +109,7 @@ func TestRecorderKeepsTheResponse(t *testing.T) {
 	assert.Equal(t, want, own.Result().Header)
 	want = http.Header{"X-Handler": {"a"}, "Vary": {"Cookie", "Accept"}, "X-Request-Id": {"2"}, "Trailer": {"X-Sum"}}
 	assert.Equal(t, want, other.Result().Header)
+
 	for _, w := range []*httptest.ResponseRecorder{own, other} {
 		assert.Equal(t, http.StatusCreated, w.Code)
 		assert.Equal(t, "some text", w.Body.String())
@@ -114,17 +121,20 @@ func TestRecorderKeepsTheResponse(t *testing.T) {
 func TestRefusedResponseGoesDirectlyToTheLeader(t *testing.T) {
 	own := httptest.NewRecorder()
 	r := record(t, own)
+
 	r.w.Header().Set("X-Private", "yes")
 	_, err := io.WriteString(r.w, "some ")
 	require.NoError(t, err)
 	require.Equal(t, []error{errRefused}, r.refused)
 	require.Equal(t, "some ", own.Body.String(), "the write must not be buffered")
+
 	require.NoError(t, http.NewResponseController(r.w).Flush())
 	_, err = io.Copy(r.w, strings.NewReader("text"))
 	require.NoError(t, err)
 	require.NoError(t, r.recorder.Finish(nil))
 	assert.Equal(t, "some text", own.Body.String())
 	assert.Equal(t, "yes", own.Result().Header.Get("X-Private"))
+
 	_, err = r.copyTo(t, nil)
 	require.Equal(t, errRefused, err)
 }
@@ -138,9 +148,11 @@ func TestRecorderOfAHandlerThatWritesNothing(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			own := httptest.NewRecorder()
 			r := record(t, own)
+
 			r.w.Header().Set("X-Handler", "a")
 			require.NoError(t, r.recorder.Finish(tt.cause))
 			require.Equal(t, "a", own.Header().Get("X-Handler"), "outer middleware must see the header")
+
 			other, err := r.copyTo(t, nil)
 			require.Equal(t, tt.cause, err)
 			if tt.cause == nil {
@@ -156,9 +168,11 @@ func TestRecorderRejectsABodyAfter204Or304(t *testing.T) {
 		own := httptest.NewRecorder()
 		r := record(t, own)
 		r.w.WriteHeader(status)
+
 		n, err := io.WriteString(r.w, "body")
 		require.ErrorIs(t, err, http.ErrBodyNotAllowed)
 		require.Zero(t, n)
+
 		require.NoError(t, r.recorder.Finish(nil))
 		other, err := r.copyTo(t, nil)
 		require.NoError(t, err)
@@ -170,13 +184,16 @@ func TestRecorderRejectsABodyAfter204Or304(t *testing.T) {
 func TestWritesSucceedAfterTheLeaderLeavesUntilTheRunEnds(t *testing.T) {
 	own := httptest.NewRecorder()
 	r := record(t, own)
+
 	r.leave(errCut)
 	_, err := io.WriteString(r.w, "text")
 	require.NoError(t, err)
+
 	r.end(errRefused)
 	_, err = io.WriteString(r.w, "more")
 	require.Equal(t, errRefused, err)
 	require.Equal(t, errRefused, http.NewResponseController(r.w).Flush())
+
 	require.Equal(t, errCut, r.recorder.Finish(nil))
 	other, err := r.copyTo(t, nil)
 	require.NoError(t, err)

@@ -36,6 +36,7 @@ func serveTeed(t *testing.T, http2, detached bool, handler func(w, teed http.Res
 		w.Header().Set("X-Outer", "outer")
 		tee, teed := transcript.NewTee(w, blocks.Limit{Bytes: maxCopy}, new(memlimit.Hold), detached)
 		defer func() { copies <- tee.Finish() }()
+
 		assert.Implements(t, (*http.Flusher)(nil), teed)
 		_, canHijack := teed.(http.Hijacker)
 		assert.Equal(t, !http2, canHijack, "only HTTP/1 has a Hijacker")
@@ -90,6 +91,7 @@ func TestTeeCopyEqualsTheClientsResponse(t *testing.T) {
 			assert.Zero(t, n)
 		}
 	}
+
 	tests := []struct {
 		name    string
 		method  string
@@ -104,11 +106,13 @@ func TestTeeCopyEqualsTheClientsResponse(t *testing.T) {
 			h.Set("Trailer", "X-Sum")
 			w.WriteHeader(http.StatusCreated)
 			h.Set("X-Late", "too late")
+
 			assert.NoError(t, writeAndFlush(w, ""))
 			write(t, w, "so", nil)
 			assert.NoError(t, writeAndFlush(w, "me "))
 			assert.NoError(t, writeAndFlush(w, ""))
 			write(t, w, "text", nil)
+
 			h.Set("X-Sum", "9")
 			h.Set(http.TrailerPrefix+"X-Also", "b")
 		}, "some text", transcript.Copy{Length: -1, Size: 9, Body: bodyOf("some text", 0, 5)}},
@@ -151,6 +155,7 @@ func TestTeeCopyEqualsTheClientsResponse(t *testing.T) {
 			write(t, w, "text", http.ErrBodyNotAllowed)
 		}, "", transcript.Copy{Length: -1}},
 	}
+
 	eachProtocol(t, func(t *testing.T, http2 bool) {
 		for _, tt := range tests {
 			t.Run(tt.name, func(t *testing.T) {
@@ -167,6 +172,7 @@ func TestTeeCopyEqualsTheClientsResponse(t *testing.T) {
 				c.Head.Header.Apply(changed)
 				require.Equal(t, c.Header, changed)
 				require.Equal(t, handlerFields(resp.Trailer), handlerFields(c.Trailer))
+
 				if c.Length >= 0 {
 					require.EqualValues(t, resp.ContentLength, c.Length)
 				}
@@ -187,15 +193,18 @@ func TestTeeSendsEarlyHintsWithoutCopyingThem(t *testing.T) {
 			w.Header().Del("Link")
 			w.WriteHeader(http.StatusAccepted)
 		})
+
 		var hints []string
 		ctx := httptrace.WithClientTrace(t.Context(), &httptrace.ClientTrace{Got1xxResponse: func(status int, h textproto.MIMEHeader) error {
 			hints = append(hints, fmt.Sprint(status, h["Link"]))
 			return nil
 		}})
+
 		resp := send(ctx, t, s, http.MethodGet)
 		require.Equal(t, []string{"103 [</style.css>; rel=preload]"}, hints)
 		require.Equal(t, http.StatusAccepted, resp.StatusCode)
 		require.Empty(t, resp.Header["Link"])
+
 		c := <-copies
 		require.Equal(t, http.StatusAccepted, c.Head.Status)
 		require.Empty(t, c.Header["Link"])
@@ -216,6 +225,7 @@ func TestTeeRejectsAForbiddenBody(t *testing.T) {
 		tee, w := transcript.NewTee(bare{}, blocks.Limit{Bytes: maxCopy}, new(memlimit.Hold), true)
 		w.Header().Set("Content-Length", tt.length)
 		w.WriteHeader(tt.status)
+
 		n, err := io.WriteString(w, "text")
 		require.Equal(t, tt.want, err)
 		require.Zero(t, n)
@@ -231,6 +241,7 @@ func TestDisconnectFailsWritesUnlessTheTeeIsDetached(t *testing.T) {
 				s, copies := serveTeed(t, http2, detached, func(w, teed http.ResponseWriter, r *http.Request) {
 					assert.NoError(t, writeAndFlush(teed, ""))
 					assert.NoError(t, writeAndFlush(teed, "a "))
+
 					<-r.Context().Done()
 					for writeAndFlush(w, "x") == nil { // until the server has detected the disconnect
 					}
@@ -241,11 +252,13 @@ func TestDisconnectFailsWritesUnlessTheTeeIsDetached(t *testing.T) {
 					assert.NoError(t, writeAndFlush(teed, "few "))
 					assert.NoError(t, writeAndFlush(teed, "more"))
 				})
+
 				ctx, leave := context.WithTimeout(t.Context(), 10*time.Second)
 				defer leave()
 				resp := send(ctx, t, s, http.MethodGet)
 				_, err := io.ReadFull(resp.Body, make([]byte, len("a ")))
 				require.NoError(t, err)
+
 				leave()
 				c := <-copies
 				require.Equal(t, detached, c.Unsent)
@@ -267,10 +280,12 @@ func TestOnlyASuccessfulHijackDiscardsTheCopy(t *testing.T) {
 			fmt.Fprint(conn, "4\r\ntext\r\n0\r\n\r\n")
 		}
 	})
+
 	resp := send(t.Context(), t, s, http.MethodGet)
 	body, err := io.ReadAll(resp.Body)
 	require.NoError(t, err)
 	require.Equal(t, "some text", string(body))
+
 	c := <-copies
 	require.Equal(t, transcript.ErrHijacked, c.Err)
 	require.Empty(t, c.Body)

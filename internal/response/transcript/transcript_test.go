@@ -79,15 +79,18 @@ func TestEarlyAndLateReadersGetTheSameBytesAndFlushes(t *testing.T) {
 				assert.Equal(t, *want, read(t.Context(), r))
 			})
 		}
+
 		want := copied{err: io.EOF}
 		if cause != nil {
 			want.err = cause
 		}
+
 		follow(&want)
 		tr.Commit(transcript.Head{Status: http.StatusAccepted})
 		tr.Commit(transcript.Head{Status: http.StatusTeapot})
 		tr.Flush()
 		want.flushes = append(want.flushes, 0)
+
 		for i := range 300 {
 			p := bytes.Repeat([]byte{byte(i)}, rand.IntN(2000))
 			write(t, tr, p)
@@ -102,11 +105,13 @@ func TestEarlyAndLateReadersGetTheSameBytesAndFlushes(t *testing.T) {
 				follow(&want)
 			}
 		}
+
 		if cause != nil {
 			tr.Break(cause)
 		} else {
 			tr.Complete(nil)
 		}
+
 		tr.Break(errors.New("later"))
 		tr.Complete(nil)
 		write(t, tr, []byte("too late"))
@@ -119,6 +124,7 @@ func TestReaderGetsEachWriteAndFlushImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tr := newTranscript(plenty)
 		r := newReader(t, tr)
+
 		got := make(chan string, 1)
 		next := func() {
 			p, flush, err := r.Next(t.Context())
@@ -128,6 +134,7 @@ func TestReaderGetsEachWriteAndFlushImmediately(t *testing.T) {
 			}
 			got <- string(p)
 		}
+
 		steps := []struct {
 			do   func()
 			want string
@@ -137,10 +144,12 @@ func TestReaderGetsEachWriteAndFlushImmediately(t *testing.T) {
 			{func() { write(t, tr, []byte("bc")) }, "bc"},
 			{func() { write(t, tr, []byte("d")) }, "d"},
 		}
+
 		for _, s := range steps {
 			go next()
 			synctest.Wait()
 			require.Empty(t, got)
+
 			s.do()
 			synctest.Wait()
 			require.Equal(t, s.want, <-got)
@@ -160,6 +169,7 @@ func TestReaderStopsWaitingOnCancellationOrCompletion(t *testing.T) {
 				ended <- err
 			}()
 		}
+
 		synctest.Wait()
 		cancel(errCut)
 		require.Equal(t, errCut, <-ended)
@@ -167,6 +177,7 @@ func TestReaderStopsWaitingOnCancellationOrCompletion(t *testing.T) {
 
 		_, _, err := newReader(t, tr).Next(ctx)
 		require.Equal(t, errCut, err)
+
 		tr.Complete(nil)
 		_, err = newReader(t, tr).Head(t.Context())
 		require.Equal(t, io.EOF, err)
@@ -180,6 +191,7 @@ func TestOversizedResponseDropsSlowReadersAndRejectsNewOnes(t *testing.T) {
 	tr := newTranscript(keep)
 	slow, quick := newReader(t, tr), newReader(t, tr)
 	chunk := bytes.Repeat([]byte("x"), 1000)
+
 	for written := 0; written < 10*keep; written += len(chunk) {
 		write(t, tr, chunk)
 		for n := 0; n < len(chunk); {
@@ -191,10 +203,12 @@ func TestOversizedResponseDropsSlowReadersAndRejectsNewOnes(t *testing.T) {
 			newReader(t, tr)
 		}
 	}
+
 	_, err := tr.Reader(func(error) {})
 	require.Equal(t, transcript.ErrTooLate, err)
 	_, _, err = slow.Next(t.Context())
 	require.Equal(t, transcript.ErrBehind, err)
+
 	tr.Complete(nil)
 	_, _, err = quick.Next(t.Context())
 	require.Equal(t, io.EOF, err)
@@ -204,10 +218,12 @@ func TestReaderGetsAllOfAWriteThatExceedsTheLimit(t *testing.T) {
 	tr := newTranscript(100)
 	r := newReader(t, tr)
 	large := bytes.Repeat([]byte("0123456789"), 100_000)
+
 	write(t, tr, []byte("head"))
 	p, _, err := r.Next(t.Context())
 	require.NoError(t, err)
 	require.Equal(t, "head", string(p))
+
 	go func() {
 		_, _ = tr.Write(large)
 		tr.Complete(nil)
@@ -224,6 +240,7 @@ func TestFastestReaderSetsThePace(t *testing.T) {
 		slow, err := tr.Reader(func(err error) { behind <- err })
 		require.NoError(t, err)
 		fast := newReader(t, tr)
+
 		written := 0
 		writeAll := func() {
 			for range 2 * keep / size {
@@ -231,10 +248,12 @@ func TestFastestReaderSetsThePace(t *testing.T) {
 				written += size
 			}
 		}
+
 		go writeAll()
 		synctest.Wait()
 		require.InDelta(t, 64<<10, written, 2*size)
 		require.Empty(t, behind)
+
 		for n := 0; n < 2*keep; {
 			p, _, err := fast.Next(t.Context())
 			require.NoError(t, err)
@@ -243,6 +262,7 @@ func TestFastestReaderSetsThePace(t *testing.T) {
 			require.LessOrEqual(t, written-n, 64<<10+size)
 		}
 		require.Equal(t, 2*keep, written)
+
 		require.Equal(t, transcript.ErrBehind, <-behind)
 		_, _, err = slow.Next(t.Context())
 		require.Equal(t, transcript.ErrBehind, err)
@@ -255,6 +275,7 @@ func TestFastestReaderSetsThePace(t *testing.T) {
 		go writeAll()
 		synctest.Wait()
 		require.Less(t, written, 2*keep)
+
 		fast.Close()
 		synctest.Wait()
 		require.Equal(t, 2*keep, written)
@@ -266,6 +287,7 @@ func TestMemoryDoesNotGrowWithTheResponse(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
+
 	tr := newTranscript(64 << 10)
 	chunk := bytes.Repeat([]byte("x"), 100)
 	heap := func() int64 {
@@ -274,10 +296,12 @@ func TestMemoryDoesNotGrowWithTheResponse(t *testing.T) {
 		runtime.ReadMemStats(&m)
 		return int64(m.HeapAlloc)
 	}
+
 	for range 1000 {
 		write(t, tr, chunk)
 		tr.Flush()
 	}
+
 	before := heap()
 	for range 100_000 {
 		write(t, tr, chunk)
@@ -291,11 +315,13 @@ func TestMemoryDoesNotGrowWithTheResponse(t *testing.T) {
 func FuzzReaders(f *testing.F) {
 	f.Add([]byte("abc\x00def\x01"), uint16(3))
 	f.Add(bytes.Repeat([]byte{200, 0, 7}, 50), uint16(100))
+
 	f.Fuzz(func(t *testing.T, script []byte, keep uint16) {
 		tr := newTranscript(int64(keep))
 		r := newReader(t, tr)
 		pace := newReader(t, tr)
 		go func() { _ = read(t.Context(), pace) }()
+
 		var want, got copied
 		take := func() bool {
 			p, flush, err := r.Next(t.Context())
@@ -306,6 +332,7 @@ func FuzzReaders(f *testing.F) {
 			}
 			return err == nil
 		}
+
 		pending := false // whether Next will return without blocking
 		for i, b := range script {
 			switch b % 4 {
@@ -328,6 +355,7 @@ func FuzzReaders(f *testing.F) {
 				pending = len(got.body) < len(want.body) || len(got.flushes) < len(want.flushes)
 			}
 		}
+
 		tr.Complete(nil)
 		for take() {
 		}
@@ -335,6 +363,7 @@ func FuzzReaders(f *testing.F) {
 			require.Greater(t, len(want.body), int(keep))
 			return
 		}
+
 		require.Equal(t, io.EOF, got.err)
 		require.Equal(t, want.body, got.body)
 		require.Equal(t, want.flushes, got.flushes)
@@ -362,6 +391,7 @@ func TestWriterWaitsBrieflyForSlowerReaders(t *testing.T) {
 				tr := newTranscript(kept)
 				begun := time.Now()
 				var all sync.WaitGroup
+
 				reader := func(pause time.Duration, want error, done func(took time.Duration)) {
 					r := newReader(t, tr)
 					all.Go(func() {
@@ -376,11 +406,13 @@ func TestWriterWaitsBrieflyForSlowerReaders(t *testing.T) {
 						}
 					})
 				}
+
 				reader(c.pause, c.err, func(time.Duration) {})
 				reader(0, io.EOF, func(took time.Duration) {
 					assert.LessOrEqual(t, took, c.atMost)
 					assert.GreaterOrEqual(t, took, c.atLeast)
 				})
+
 				p := make([]byte, piece)
 				for range size / piece {
 					write(t, tr, p)
@@ -402,15 +434,18 @@ func TestNewReaderDoesNotEndTheWaitForASlowReader(t *testing.T) {
 			_, _, err := r.Next(t.Context())
 			assert.NoError(t, err)
 		}
+
 		write(t, tr, p)
 		take(fast)
 		begun := time.Now()
 		var all sync.WaitGroup
 		all.Go(func() { write(t, tr, p) }) // waits for slow
 		synctest.Wait()
+
 		late := newReader(t, tr)
 		take(late)
 		synctest.Wait()
+
 		time.Sleep(10 * time.Millisecond)
 		take(slow)
 		all.Wait()

@@ -44,12 +44,14 @@ func TestLimitsEvictTheOldestRecordsButNoClaims(t *testing.T) {
 		found, err := s.Claim(t.Context(), idOf(-1), records.Claim{Fence: 1, Data: strings.Repeat("c", 1<<20), Keep: time.Minute})
 		require.NoError(t, err)
 		require.Nil(t, found)
+
 		for i := range 1000 {
 			s.fill(t, i, 100, time.Minute)
 		}
 		for i := range 1000 {
 			require.Equal(t, i >= 990, s.has(t, i), "%s: %d", name, i)
 		}
+
 		require.True(t, s.has(t, -1))
 		require.Len(t, s.all, 11)
 		require.EqualValues(t, 10*size, s.bytes)
@@ -62,6 +64,7 @@ func TestOversizedRecordRemovesOnlyItsOwnClaim(t *testing.T) {
 	found, err := s.Claim(t.Context(), idOf(2), records.Claim{Fence: 1, Keep: time.Minute})
 	require.NoError(t, err)
 	require.Nil(t, found)
+
 	s.fill(t, 2, 2000, time.Minute)
 	s.fill(t, 3, 2000, time.Minute) // never claimed
 	for i, want := range map[int]bool{1: true, 2: false, 3: false} {
@@ -99,20 +102,25 @@ func TestRecordsExpireExactlyButClaimsDoNot(t *testing.T) {
 		s.fill(t, 1, 10, time.Hour) // The oldest record outlives the next two.
 		s.fill(t, 2, 10, time.Second)
 		s.fill(t, 3, 10, time.Second)
+
 		time.Sleep(time.Second - 1)
 		require.True(t, s.has(t, 2))
+
 		s.fill(t, 2, 10, time.Hour) // A repeated write does not extend the lifetime.
 		time.Sleep(time.Nanosecond)
 		require.False(t, s.has(t, 2))
+
 		written, err := s.Write(t.Context(), idOf(3), 9, "another", time.Second)
 		require.NoError(t, err)
 		require.True(t, written, "a write must replace an expired record")
+
 		time.Sleep(time.Hour)
 		require.False(t, s.has(t, 1))
 		require.False(t, s.has(t, 3))
 		require.True(t, s.has(t, 0))
 		require.Len(t, s.all, 1)
 		require.Zero(t, s.bytes)
+
 		require.NoError(t, s.Drop(t.Context(), idOf(0), 1))
 		require.Empty(t, s.all)
 	})
@@ -147,6 +155,7 @@ func TestCountersStayExactUnderConcurrentCalls(t *testing.T) {
 		})
 	}
 	all.Wait()
+
 	written, bytes := 0, int64(0)
 	for id, m := range s.all {
 		require.Equal(t, id, m.id)
@@ -168,11 +177,13 @@ func TestOtherCallsRemoveExpiredRecords(t *testing.T) {
 			s.fill(t, i, 10, time.Minute)
 		}
 		s.fill(t, 100, 10, time.Hour)
+
 		time.Sleep(time.Minute)
 		for range 50 {
 			require.True(t, s.has(t, 100))
 		}
 		require.Len(t, s.all, 1)
+
 		time.Sleep(time.Hour)
 		require.False(t, s.has(t, 100))
 		require.Empty(t, s.all)

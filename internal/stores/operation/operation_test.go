@@ -86,12 +86,14 @@ func TestClaimOfACrashedProcessEndsInBoundedTime(t *testing.T) {
 				_, err := newClaim(s).Take(t.Context(), "")
 				require.NoError(t, err)
 				time.Sleep(c.age)
+
 				for start := time.Now(); ; time.Sleep(time.Second) {
 					retry := newClaim(s)
 					retry.Repeatable, retry.Immediate = c.repeatable, c.immediate
 					s.down.Store(c.outage) // Another shard keeps failing.
 					_, _ = retry.Ledger.Get(t.Context(), records.ID{Key: "other"})
 					s.down.Store(false)
+
 					found, err := retry.Take(t.Context(), "")
 					require.NoError(t, err)
 					require.Equal(t, time.Since(start) == c.want, found == nil || retry.Abandoned, time.Since(start))
@@ -148,12 +150,14 @@ func TestLargeResultIsGivenUpOnlyIfSmallWritesKeepSucceeding(t *testing.T) {
 				s := newStore()
 				s.down.Store(true)
 				s.maxSize.Store(1000)
+
 				newClaim(s).Write(t.Context(), operation.Result{Data: large}, func() operation.Result { return operation.Result{Data: "too large"} })
 				time.Sleep(c.outage)
 				s.down.Store(false)
 				time.Sleep(c.refusal)
 				s.maxSize.Store(0)
 				pending.Of(s).Close()
+
 				found, err := s.Get(t.Context(), id)
 				require.NoError(t, err)
 				require.True(t, found.Data == c.want, "%.20s", found.Data)

@@ -46,6 +46,7 @@ func Test(t *testing.T, f func(t *testing.T)) {
 	defer debug.SetGCPercent(debug.SetGCPercent(800))
 	emptyPools()
 	defer emptyPools()
+
 	synctest.Test(t, func(t *testing.T) {
 		// The clock stops when the test ends, and some goroutines of go-redis sleep after Close.
 		t.Cleanup(func() { time.Sleep(time.Minute) })

@@ -46,6 +46,7 @@ func openRedsynclock(topology bubble.Topology, link *bubble.Link) (locker, error
 func TestLockersRenewAndLoseALeaseOnTheFakeClock(t *testing.T) {
 	const ttl = 30 * time.Second
 	opens := map[string]func(bubble.Topology, *bubble.Link) (locker, error){"redislock": openRedislock, "redsynclock": openRedsynclock}
+
 	for name, open := range opens {
 		for _, topology := range bubble.Topologies {
 			t.Run(name+"/"+string(topology), func(t *testing.T) {
@@ -134,6 +135,7 @@ func TestServeCancelsTheHandlerWhenItsClientLeaves(t *testing.T) {
 			cancelled <- time.Now()
 		})})
 		client.Timeout = time.Second
+
 		start := time.Now()
 		_, err := client.Get("http://pod/")
 		assert.Error(t, err)
@@ -146,6 +148,7 @@ func TestGoroutinesCanStartTimersThatAreAlreadyDue(t *testing.T) {
 	const goroutines, rounds, timers = 8, 200, 50
 	bubble.Test(t, func(t *testing.T) {
 		var fired atomic.Int64
+
 		for range rounds {
 			for range goroutines {
 				go func() {

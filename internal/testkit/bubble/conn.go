@@ -37,6 +37,7 @@ func (c *conn) Read(p []byte) (int, error) {
 		if n > 0 || err != nil || len(p) == 0 {
 			return n, err
 		}
+
 		var due <-chan time.Time
 		if !next.IsZero() {
 			due = time.After(time.Until(next))
@@ -52,12 +53,14 @@ func (c *conn) Read(p []byte) (int, error) {
 func (c *conn) tryRead(p []byte) (n int, next time.Time, err error) {
 	c.route.mu.Lock()
 	defer c.route.mu.Unlock()
+
 	if err := c.check("read", c.readDeadline); err != nil {
 		return 0, next, err
 	}
 	if c.held || len(c.received) == 0 {
 		return 0, c.readDeadline, nil
 	}
+
 	first := &c.received[0]
 	switch {
 	case !c.readDeadline.IsZero() && c.readDeadline.Before(first.arrival):
@@ -67,6 +70,7 @@ func (c *conn) tryRead(p []byte) (n int, next time.Time, err error) {
 	case first.data == nil:
 		return 0, next, io.EOF
 	}
+
 	n = copy(p, first.data)
 	first.data = first.data[n:]
 	if len(first.data) == 0 {
@@ -95,12 +99,14 @@ func (c *conn) Close() error {
 	if !inBubble() {
 		return nil
 	}
+
 	c.route.mu.Lock()
 	defer c.route.mu.Unlock()
 	if c.err == nil {
 		c.send(nil)
 	}
 	c.fail(net.ErrClosed)
+
 	if c.peer.err != nil {
 		delete(c.route.clients, c)
 		delete(c.route.clients, c.peer)

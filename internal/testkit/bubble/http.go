@@ -28,10 +28,12 @@ func StartServer(t testing.TB, s *httptest.Server) {
 		if s.EnableHTTP2 && os.Getenv(testVariable) == "" {
 			t.Fatal("bubble: use bubble.Test, because an HTTP/2 server in a plain synctest.Test crashes on Go 1.25")
 		}
+
 		ln := &listener{conns: make(chan net.Conn), closed: make(chan struct{})}
 		_ = s.Listener.Close()
 		s.Listener, link = ln, newLink(t.(*testing.T), ln.add)
 	}
+
 	if s.EnableHTTP2 {
 		s.StartTLS()
 	} else {

@@ -161,6 +161,7 @@ func (r *route) dial(ctx context.Context) (net.Conn, error) {
 		}
 		r.mu.Lock()
 	}
+
 	err := ctx.Err()
 	if r.refuse {
 		err = syscall.ECONNREFUSED
@@ -169,10 +170,12 @@ func (r *route) dial(ctx context.Context) (net.Conn, error) {
 		r.mu.Unlock()
 		return nil, &net.OpError{Op: "dial", Net: "tcp", Addr: r.addr, Err: err}
 	}
+
 	client := &conn{route: r, changed: make(chan struct{}, 1), sendDelay: &r.requestDelay, held: r.holdReplies}
 	client.peer = &conn{route: r, changed: make(chan struct{}, 1), sendDelay: &r.replyDelay, peer: client}
 	r.clients[client] = true
 	r.mu.Unlock()
+
 	r.accept(client.peer)
 	return client, nil
 }

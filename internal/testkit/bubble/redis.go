@@ -43,6 +43,7 @@ func NewStore(t *testing.T, topology Topology) *Store {
 	if topology == Single {
 		count = 1
 	}
+
 	for range count {
 		m := miniredis.NewMiniRedis()
 		m.ClockTTL(true)
@@ -50,6 +51,7 @@ func NewStore(t *testing.T, topology Topology) *Store {
 		require.NoError(t, err)
 		require.NoError(t, first.Close())
 		t.Cleanup(m.Close)
+
 		if topology == Shards {
 			m.Server().SetPreHook(s.serveSlotMap)
 		}

@@ -21,11 +21,13 @@ func loopDoesNotStarveAWaiter(t *testing.T, busy, waiting lock.Locker) {
 	const ttl = time.Minute
 	lease, err := busy.Acquire(t.Context(), "loop", lock.Options{TTL: ttl})
 	require.NoError(t, err)
+
 	served := make(chan error, 1)
 	go func() {
 		_, err := waiting.Acquire(t.Context(), "loop", lock.Options{TTL: ttl, Wait: ttl})
 		served <- err
 	}()
+
 	for round := 0; round < 10 && err == nil; round++ {
 		time.Sleep(400 * time.Millisecond)
 		require.NoError(t, lease.Release(t.Context()))

@@ -33,6 +33,7 @@ func (s Sequence) CountReordered(t testing.TB, pods [3]lock.Locker) int {
 		})
 		time.Sleep(37 * time.Millisecond) // so that the runs are not in step
 	}
+
 	runs.Wait()
 	return int(reordered.Load())
 }

@@ -73,6 +73,7 @@ func (p *Primary) Acquire(ctx context.Context, key string, o lock.Options) (lock
 		cancel(err)
 		return nil, err
 	}
+
 	lease, err := locks.Acquire(ctx, key, o)
 
 	p.mu.Lock()
@@ -86,6 +87,7 @@ func (p *Primary) Acquire(ctx context.Context, key string, o lock.Options) (lock
 		cancel(err)
 		return nil, err
 	}
+
 	p.fence = max(p.fence+1, uint64(time.Now().Add(p.ahead).UnixMicro()))
 	l := &primaryLease{Lease: lease, p: p, fence: p.fence}
 	l.ctx, l.end = context.WithCancelCause(lease.Context())

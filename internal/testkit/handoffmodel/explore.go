@@ -20,6 +20,7 @@ type Violation struct {
 func Explore(cfg Config) Result {
 	e := &explorer{cfg: &cfg, numbers: map[State]int32{}}
 	e.add(start(e.cfg).State, origin{})
+
 	for number := int32(0); len(e.found) > 0 && e.violation == nil; {
 		level := e.found
 		e.found = nil
@@ -28,6 +29,7 @@ func Explore(cfg Config) Result {
 			number++
 		}
 	}
+
 	if e.violation == nil {
 		e.checkServed()
 	}
@@ -80,11 +82,13 @@ func (e *explorer) expand(w *world, number int32) {
 				e.violation = &Violation{Property: p, Trace: append(e.trace(number), s)}
 			}
 		}
+
 		if s.Kind < by {
 			successor, by = to, s.Kind
 		}
 		choice++
 	})
+
 	if w.served() {
 		successor = served
 	}
@@ -100,6 +104,7 @@ func (e *explorer) checkServed() {
 		passed mark = iota + 1 // on the current path
 		good
 	)
+
 	marks := make([]mark, len(e.successors))
 	for first := range int32(len(e.successors)) {
 		at := first
@@ -111,6 +116,7 @@ func (e *explorer) checkServed() {
 			e.violation = &Violation{Property: NotServed, Trace: e.trace(first), Rest: e.rest(first)}
 			return
 		}
+
 		for at = first; at >= 0 && marks[at] == passed; at = e.successors[at] {
 			marks[at] = good
 		}

@@ -102,9 +102,11 @@ func TestProtocolHolds(t *testing.T) {
 	if testkit.Soak {
 		rows = slices.Concat(rows, largeExplorations)
 	}
+
 	for _, row := range rows {
 		t.Run(row.name, func(t *testing.T) {
 			t.Parallel()
+
 			begun := time.Now()
 			r := model.Explore(row.config)
 			t.Logf("%d states, %d steps, %s", r.States, r.Steps, time.Since(begun).Round(time.Millisecond))
@@ -186,9 +188,11 @@ func TestEveryRuleIsNeeded(t *testing.T) {
 	if testkit.Soak {
 		rows = slices.Concat(rows, largeMutations)
 	}
+
 	for _, row := range rows {
 		t.Run(fmt.Sprintf("%s: %s", row.number, row.instead), func(t *testing.T) {
 			t.Parallel()
+
 			row.config.Without = row.without
 			r := model.Explore(row.config)
 			require.NotNil(t, r.Violation, "no property fails in %d states", r.States)

@@ -17,11 +17,13 @@ func (w *world) normalise() {
 func (w *world) forget() {
 	drop(w.Commands[:], func(c Command) bool { return c.Extend && !c.Awaited }) // It could only extend a lock that its token still owns.
 	drop(w.Grants[:], func(g Grant) bool { return g.Token != 0 && w.stale(g) })
+
 	open := w.Leaves // tokens that can still appear in a command
 	for _, c := range w.Commands {
 		open.add(c.Token)
 		open.add(c.Next)
 	}
+
 	for pod := range w.cfg.Pods {
 		p := &w.Pods[pod]
 		open.add(w.current(pod))
@@ -33,11 +35,13 @@ func (w *world) forget() {
 		if p.Phase == Releasing && !w.keeps(SecondNamesPresent) {
 			open.add(tokenOf(pod, p.Next))
 		}
+
 		p.PollNow = p.PollNow && w.cfg.FrozenClock // otherwise it may poll at any time
 		if w.cfg.Without == AllRules {
 			p.Floor = 0 // Grants up to the floor were just dropped, and later ones are above it.
 		}
 	}
+
 	w.Doubts &= open
 	w.Redis.Tombstones &= open
 }

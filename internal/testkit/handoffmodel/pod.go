@@ -71,6 +71,7 @@ func (w *world) execute(i int) (r ReplyKind) {
 		a = w.acquire(c.Token, c.Inbox)
 	}
 	a.Age = c.Age
+
 	switch {
 	case c.Awaited && w.cfg.Slow:
 		put(w.Replies[:], a)
@@ -86,6 +87,7 @@ func (w *world) giveUp(i int) {
 	if !c.Awaited {
 		return
 	}
+
 	c.Awaited, c.Age = false, 0
 	switch {
 	case c.Extend:
@@ -106,6 +108,7 @@ func (w *world) handleReply(a Reply) {
 	if a.Left != 0 && !w.promoteNamedWaiter(a.Token) {
 		return
 	}
+
 	switch a.Kind {
 	case Extended:
 		if b := w.bound(pod); b > a.Age {
@@ -116,12 +119,14 @@ func (w *world) handleReply(a Reply) {
 		w.end(pod) // The lease is lost immediately.
 		return
 	}
+
 	if !w.keeps(DoubtStays) {
 		w.Doubts.remove(a.Token)
 	}
 	if p.Phase != Waiting {
 		return // A grant arrived before the reply.
 	}
+
 	switch a.Kind {
 	case Owned:
 		w.hold(pod, a.Age, a.Fence)
@@ -132,6 +137,7 @@ func (w *world) handleReply(a Reply) {
 		if w.keeps(FloorOfNewest) || p.Unanswered {
 			p.Floor = a.Fence
 		}
+
 		p.Unanswered = false
 		p.Queued = p.Inbox != Closed
 		if a.Kind == Subscribe {
@@ -212,6 +218,7 @@ func (w *world) abandonReplies(t Token) {
 			w.giveUp(i)
 		}
 	}
+
 	drop(w.Replies[:], func(a Reply) bool {
 		if a.Token != t {
 			return false

@@ -38,11 +38,13 @@ func (w *world) broken() Property {
 	case w.abandoned(w.Redis.Owner):
 		return TokenStays
 	}
+
 	for _, e := range w.Redis.Queue {
 		if w.abandoned(e.Token) {
 			return TokenStays
 		}
 	}
+
 	if w.cfg.Without != AllRules {
 		return ""
 	}
@@ -51,6 +53,7 @@ func (w *world) broken() Property {
 			return OwnerQueued
 		}
 	}
+
 	for pod := range w.cfg.Pods {
 		switch t := w.current(pod); {
 		case !w.holds(pod):

@@ -14,6 +14,7 @@ func (w *world) acquire(t Token, inbox bool) Reply {
 		}
 		return Reply{Token: t, Kind: GivenUp}
 	}
+
 	w.enter(t, inbox)
 	if r.Owner == 0 && !w.inGracePeriod(t) {
 		w.grant(t)
@@ -22,6 +23,7 @@ func (w *world) acquire(t Token, inbox bool) Reply {
 		w.dequeue(t)
 		return Reply{Token: t, Kind: Owned, Fence: w.first()}
 	}
+
 	if !inbox && !w.keeps(QueueBeforeInbox) {
 		w.dequeue(t)
 	}
@@ -68,18 +70,21 @@ func (w *world) leaveTo(t, next Token, inbox bool) Reply {
 	r := &w.Redis
 	mayGrant := w.mayGrant(t)
 	w.remove(t)
+
 	if r.Owner == next && w.keeps(SecondFindsNext) {
 		if !w.keeps(SecondRearms) {
 			return Reply{Token: next, Kind: Owned, Fence: w.first()}
 		}
 		return w.own(next)
 	}
+
 	if r.Tombstones.has(next) && w.keeps(TombstoneOfNext) {
 		if mayGrant {
 			w.grantIfFree()
 		}
 		return Reply{Token: next, Kind: GivenUp}
 	}
+
 	w.enter(next, inbox)
 	if r.Owner == 0 && mayGrant {
 		if !w.keeps(NextInOrder) {
@@ -107,10 +112,12 @@ func (w *world) remove(t Token) {
 	if w.Doubts.has(t) && w.keeps(Tombstone) { // rule 3
 		w.Redis.Tombstones.add(t)
 	}
+
 	if w.Redis.Owner == t {
 		w.free()
 		return
 	}
+
 	if w.keeps(LeaveDequeues) {
 		w.dequeue(t)
 	}
@@ -143,10 +150,12 @@ func (w *world) enter(t Token, inbox bool) {
 			return
 		}
 	}
+
 	e := Entry{Token: t, Ticket: w.ticket(t), Inbox: inbox}
 	if e.Ticket == 0 || !w.keeps(TicketByAge) {
 		e.Ticket = w.nextTicket()
 	}
+
 	for ; n > 0 && q[n-1].Ticket > e.Ticket; n-- {
 		q[n] = q[n-1]
 	}
@@ -191,6 +200,7 @@ func (w *world) grant(requester Token) {
 	case requester != 0 && !w.keeps(AcquireGrants) && r.Queue[1].Token != 0:
 		return
 	}
+
 	for r.Queue[0].Token != 0 {
 		e := take(r.Queue[:], 0)
 		switch {

@@ -55,6 +55,7 @@ func (w *world) steps(report func(Step, *world)) {
 		n.normalise()
 		report(s, n)
 	}
+
 	w.networkSteps(do)
 	for pod := range w.cfg.Pods {
 		// act applies a step of the pod to a copy of the world.
@@ -63,6 +64,7 @@ func (w *world) steps(report func(Step, *world)) {
 			change(&n)
 			do(Step{Kind: k, Pod: pod, Token: max(w.current(pod), n.current(pod))}, &n)
 		}
+
 		switch p := &w.Pods[pod]; p.Phase {
 		case Idle:
 			w.idleSteps(pod, act)
@@ -83,9 +85,11 @@ func (w *world) steps(report func(Step, *world)) {
 				act(Notice, func(n *world) { n.Pods[pod].Inbox = Closed })
 			}
 		}
+
 		w.localWaiterSteps(pod, do)
 		w.crashSteps(pod, act)
 	}
+
 	w.serverSteps(do)
 }
 
@@ -98,6 +102,7 @@ func (w *world) networkSteps(do func(Step, *world)) {
 		n := *w
 		reply := n.execute(i)
 		do(Step{Kind: Execute, Token: c.Token, Next: c.Next, Reply: reply}, &n)
+
 		if c.Awaited && w.Faults.Replies > 0 {
 			n := *w
 			n.Faults.Replies--
@@ -105,6 +110,7 @@ func (w *world) networkSteps(do func(Step, *world)) {
 			do(Step{Kind: GiveUp, Token: c.Token, Next: c.Next}, &n)
 		}
 	}
+
 	for i, a := range w.Replies {
 		if a.Token == 0 {
 			break
@@ -113,6 +119,7 @@ func (w *world) networkSteps(do func(Step, *world)) {
 		n.handleReply(take(n.Replies[:], i))
 		do(Step{Kind: Deliver, Token: a.Token, Reply: a.Kind}, &n)
 	}
+
 	for i, g := range w.Grants {
 		if g.Token == 0 {
 			break
@@ -122,6 +129,7 @@ func (w *world) networkSteps(do func(Step, *world)) {
 			n.receive(take(n.Grants[:], i))
 			do(Step{Kind: Receive, Token: g.Token}, &n)
 		}
+
 		if w.Faults.Grants > 0 {
 			n := *w
 			n.Faults.Grants--
@@ -129,6 +137,7 @@ func (w *world) networkSteps(do func(Step, *world)) {
 			do(Step{Kind: LoseGrant, Token: g.Token}, &n)
 		}
 	}
+
 	// A leave executes eventually, because the pod sends it until it is acknowledged (rule 3).
 	for t := Token(1); t <= maxPods*maxAcquisitions; t++ {
 		if !w.Leaves.has(t) {
@@ -137,6 +146,7 @@ func (w *world) networkSteps(do func(Step, *world)) {
 		n := *w
 		n.leave(t)
 		do(Step{Kind: Leave, Token: t}, &n)
+
 		if !w.keeps(LeaveRetried) {
 			n := *w
 			n.Leaves.remove(t)
@@ -177,6 +187,7 @@ func (w *world) waitingSteps(pod int, act func(Kind, func(*world))) {
 	if w.Faults.Cancels > 0 {
 		act(Cancel, func(n *world) { n.Faults.Cancels--; n.cancel(pod) })
 	}
+
 	inTime := !w.cfg.FrozenClock && w.keeps(PeriodicPoll)
 	switch {
 	case w.awaitsReply(pod):
@@ -218,6 +229,7 @@ func (w *world) localWaiterSteps(pod int, do func(Step, *world)) {
 		n.addLocalWaiter(pod)
 		do(Step{Kind: Join, Pod: pod, Token: tokenOf(pod, n.Pods[pod].Callers)}, &n)
 	}
+
 	for i, c := range p.Waiters {
 		if c.Seq != 0 && w.Faults.Cancels > 0 {
 			n := *w
@@ -252,11 +264,13 @@ func (w *world) serverSteps(do func(Step, *world)) {
 		n.tick()
 		do(Step{Kind: Tick}, &n)
 	}
+
 	if !w.cfg.FrozenClock && r.Owner != 0 && r.Age >= r.TTL {
 		n := *w
 		n.free()
 		do(Step{Kind: Expire, Token: r.Owner}, &n)
 	}
+
 	if w.Faults.Restarts > 0 {
 		n := *w
 		n.Faults.Restarts--

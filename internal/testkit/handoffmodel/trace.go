@@ -55,6 +55,7 @@ func (v *Violation) String() string {
 	for i, s := range v.Trace {
 		fmt.Fprintf(&b, "%3d. %s\n", i+1, s)
 	}
+
 	if v.Property == NotServed {
 		fmt.Fprintf(&b, "without further faults, only these steps follow:\n")
 		for _, s := range v.Rest {
@@ -121,6 +122,7 @@ func (s Step) String() string {
 	case Restart:
 		text = "Redis restarts without its data"
 	}
+
 	if s.Owner != 0 && s.Reply != Owned {
 		text += fmt.Sprintf("; the lock is granted to %s", s.Owner)
 	}

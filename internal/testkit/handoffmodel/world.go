@@ -98,11 +98,13 @@ func (w *world) tick() {
 	if r.Owner != 0 {
 		r.Age++
 	}
+
 	for i := range r.Queue {
 		if e := &r.Queue[i]; e.Token != 0 {
 			e.Age = min(e.Age+1, life)
 		}
 	}
+
 	for i := range w.Commands {
 		if c := &w.Commands[i]; c.Awaited {
 			c.Age = min(c.Age+1, w.bound(c.Token.pod()))
@@ -113,6 +115,7 @@ func (w *world) tick() {
 			a.Age = min(a.Age+1, w.bound(a.Token.pod()))
 		}
 	}
+
 	for pod := range w.cfg.Pods {
 		p := &w.Pods[pod]
 		switch {

@@ -66,6 +66,7 @@ func paging(t *testing.T, l Locker, owner lock.Locker) {
 		want = append(want, Hold(t, owner, fmt.Sprintf("%s/%02d", t.Name(), i)).Key())
 	}
 	require.NoError(t, Hold(t, owner, t.Name()+"/released").Release(t.Context()))
+
 	q := lock.Query{Prefix: t.Name(), Limit: 5}
 	for _, size := range []int{5, 5, 2} {
 		page, err := l.Inspect(t.Context(), q)

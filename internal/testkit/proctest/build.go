@@ -58,6 +58,7 @@ func BuildIn(t testing.TB, module, pkg string, flags ...string) string {
 		builds.done[key] = build
 	}
 	builds.mu.Unlock()
+
 	bin, err := build()
 	if err != nil {
 		t.Fatalf("proctest: build %s: %v", pkg, err)

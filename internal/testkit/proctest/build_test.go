@@ -23,9 +23,11 @@ func TestBuild(t *testing.T) {
 	for _, bin := range bins {
 		assert.Equal(t, bins[0], bin, "compiled once")
 	}
+
 	p := proctest.Start(t, exec.Command(bins[0]))
 	p.WaitFor("hello")
 	assert.Equal(t, 0, p.ExitCode())
+
 	other := proctest.Build(t, pkg, "-ldflags=-s")
 	assert.NotEqual(t, bins[0], other)
 	assert.FileExists(t, other)

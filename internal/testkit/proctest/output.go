@@ -57,6 +57,7 @@ func (o *output) wake() {
 func (o *output) find(s string) (line string, found, ended bool, more <-chan struct{}) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
 	rest := o.buf[o.start:]
 	for {
 		l, tail, complete := bytes.Cut(rest, []byte("\n"))

@@ -79,6 +79,7 @@ func launch(like *exec.Cmd, out *output) (*run, error) {
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
+
 	r := &run{cmd: cmd, exited: make(chan struct{})}
 	// The watchdog kills this process if the test binary is killed.
 	disarm, err := afterTestBinary(`kill -s KILL -- "-$1"`, strconv.Itoa(cmd.Process.Pid))
@@ -87,6 +88,7 @@ func launch(like *exec.Cmd, out *output) (*run, error) {
 		_ = cmd.Wait()
 		return nil, err
 	}
+
 	go func() {
 		_ = cmd.Wait() // The test checks the result with ExitCode.
 		disarm()
@@ -201,6 +203,7 @@ func (p *Process) Throttle(run, period time.Duration) (stop func()) {
 	process := p.current().cmd.Process
 	ctx, cancel := context.WithCancel(context.Background())
 	var throttling sync.WaitGroup
+
 	throttling.Go(func() {
 		for ctx.Err() == nil { // A signal fails only if the process has ended.
 			time.Sleep(run)
@@ -209,6 +212,7 @@ func (p *Process) Throttle(run, period time.Duration) (stop func()) {
 			_ = process.Signal(syscall.SIGCONT)
 		}
 	})
+
 	stop = func() {
 		cancel()
 		throttling.Wait()

@@ -74,6 +74,7 @@ func TestExitCode(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			p := proctest.Start(t, sh(trapping))
 			p.WaitFor("up")
+
 			tc.end(p)
 			assert.Equal(t, tc.code, p.ExitCode())
 			assert.Contains(t, p.Output(), tc.want)
@@ -138,6 +139,7 @@ func TestEndsWithTheTestBinary(t *testing.T) {
 		<-t.Context().Done()
 		return
 	}
+
 	alive := fifo(t)
 	cmd := exec.Command(os.Args[0], "-test.run=^TestEndsWithTheTestBinary$")
 	cmd.Env = append(os.Environ(), "PROCTEST_ALIVE="+alive)
@@ -145,6 +147,7 @@ func TestEndsWithTheTestBinary(t *testing.T) {
 	bin := strings.TrimPrefix(p.WaitFor("built "), "built ")
 	require.FileExists(t, bin)
 	p.WaitFor("ready")
+
 	p.Kill()
 	waitUntilClosed(t, alive)
 	require.Eventually(t, func() bool {

@@ -21,6 +21,7 @@ func afterTestBinary(script, arg string) (disarm func(), err error) {
 	if err := dog.Start(); err != nil {
 		return nil, err
 	}
+
 	return func() {
 		_ = dog.Process.Kill()
 		_ = dog.Wait() // closes the pipe as well

@@ -70,12 +70,14 @@ func parseCall(line string) (Call, error) {
 	if !ok {
 		return Call{}, malformed
 	}
+
 	sec, micro, ok := strings.Cut(at, ".")
 	s, err := strconv.ParseInt(sec, 10, 64)
 	us, err2 := strconv.ParseInt(micro, 10, 64)
 	if !ok || err != nil || err2 != nil {
 		return Call{}, malformed
 	}
+
 	// An IPv6 address has brackets of its own.
 	from, args, ok := strings.Cut(rest, `] "`)
 	db, client, ok2 := strings.Cut(from, " ")
@@ -83,6 +85,7 @@ func parseCall(line string) (Call, error) {
 	if !ok || !ok2 || err != nil {
 		return Call{}, malformed
 	}
+
 	c := Call{At: time.UnixMicro(s*1e6 + us), DB: n, Client: client}
 	for args = `"` + args; args != ""; args = strings.TrimPrefix(args, " ") {
 		// Redis quotes with a subset of Go's escapes.

@@ -42,6 +42,7 @@ func StartCluster(t testing.TB, config ...string) *Cluster {
 		}, replicated, config)),
 		ids: make(map[*Server]string),
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), failoverTimeout)
 	defer cancel()
 	if err := c.form(ctx); err != nil {
@@ -63,17 +64,20 @@ func (c *Cluster) form(ctx context.Context) error {
 			return err
 		}
 		c.ids[s] = id
+
 		// Assign the slots first, because a master starts serving 2 s after it gets them.
 		if i < len(shards) {
 			if err := s.client.ClusterAddSlotsRange(ctx, shards[i][0], shards[i][1]).Err(); err != nil {
 				return err
 			}
 		}
+
 		// Distinct epochs avoid a collision that the nodes would have to resolve.
 		if err := s.client.Do(ctx, "cluster", "set-config-epoch", i+1).Err(); err != nil {
 			return err
 		}
 	}
+
 	// Introducing every pair of nodes is faster than gossip.
 	for i, s := range c.servers {
 		for _, other := range c.servers[:i] {
@@ -82,6 +86,7 @@ func (c *Cluster) form(ctx context.Context) error {
 			}
 		}
 	}
+
 	for i, s := range c.servers[len(shards):] {
 		id := c.ids[c.servers[i]]
 		// The command fails until the replica has met its master.
@@ -101,10 +106,12 @@ func (c *Cluster) complete(ctx context.Context) error {
 			return fmt.Errorf("%s reports %s", s.Addr(), info)
 		}
 	}
+
 	views := c.views()
 	if len(views) != len(c.servers) {
 		return fmt.Errorf("only %d nodes respond", len(views))
 	}
+
 	for i, master := range c.servers[:len(shards)] {
 		replica := c.servers[len(shards)+i]
 		for s, v := range views {
@@ -183,6 +190,7 @@ func (c *Cluster) Failover(of *Server) {
 						return fmt.Errorf("%s reports that %s is a replica of %q", s.Addr(), r.Addr(), known)
 					}
 				}
+
 				ctx, cancel := context.WithTimeout(context.Background(), replyTimeout)
 				defer cancel()
 				if err := inSync(ctx, of, r); err != nil {
@@ -203,6 +211,7 @@ func (c *Cluster) AwaitOwner(key string, not *Server) *Server {
 	// Deleting a missing key is a write that changes nothing.
 	nothing := keyIn("redistest-", func(s int) bool { return s == slot })
 	var owner *Server
+
 	eventually(c.t, "another owner", func() error {
 		owner = nil
 		for s, v := range c.views() {
@@ -215,6 +224,7 @@ func (c *Cluster) AwaitOwner(key string, not *Server) *Server {
 		if owner == nil {
 			return errors.New("no node responds")
 		}
+
 		ctx, cancel := context.WithTimeout(context.Background(), replyTimeout)
 		defer cancel()
 		return owner.client.Del(ctx, nothing).Err()

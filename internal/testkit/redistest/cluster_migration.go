@@ -20,6 +20,7 @@ func (c *Cluster) BeginMigration(key string, to *Server) (finish func()) {
 	slot, from := slotOf(key), c.Owner(key)
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
+
 	// Prepare the new master first, so that it does not redirect clients back.
 	err := setSlot(ctx, to, slot, "importing", c.ids[from])
 	if err == nil {
@@ -28,10 +29,12 @@ func (c *Cluster) BeginMigration(key string, to *Server) (finish func()) {
 	if err != nil {
 		c.t.Fatalf("redistest: begin to migrate slot %d: %v", slot, err)
 	}
+
 	return func() {
 		c.t.Helper()
 		ctx, cancel := context.WithTimeout(context.Background(), patience)
 		defer cancel()
+
 		err := moveKeys(ctx, slot, from, to)
 		for _, s := range c.inform(from, to) {
 			if err == nil {
@@ -70,6 +73,7 @@ func moveKeys(ctx context.Context, slot int, from, to *Server) error {
 		if err != nil || len(keys) == 0 {
 			return err
 		}
+
 		migrate := []any{"migrate", "127.0.0.1", to.port, "", 0, patience.Milliseconds(), "keys"}
 		for _, key := range keys {
 			migrate = append(migrate, key)

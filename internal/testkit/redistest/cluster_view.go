@@ -81,6 +81,7 @@ func parseView(text string) (view, error) {
 		if len(f) < 8 {
 			return nil, fmt.Errorf("malformed line %q", line)
 		}
+
 		n := node{
 			id:        f[0],
 			self:      strings.HasPrefix(f[2], "myself"),
@@ -93,6 +94,7 @@ func parseView(text string) (view, error) {
 		if n.epoch, err = strconv.ParseInt(f[6], 10, 64); err != nil {
 			return nil, fmt.Errorf("malformed line %q", line)
 		}
+
 		for _, r := range f[8:] {
 			if strings.HasPrefix(r, "[") {
 				continue
@@ -101,6 +103,7 @@ func parseView(text string) (view, error) {
 			if !isRange {
 				to = from
 			}
+
 			a, err := strconv.Atoi(from)
 			b, err2 := strconv.Atoi(to)
 			if err != nil || err2 != nil {
@@ -108,6 +111,7 @@ func parseView(text string) (view, error) {
 			}
 			n.slots = append(n.slots, [2]int{a, b})
 		}
+
 		v[n.id] = n
 	}
 	return v, nil

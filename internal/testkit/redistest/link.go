@@ -60,6 +60,7 @@ func (l *link) connect(ctx context.Context) (net.Conn, bool) {
 		l.cut()
 		return nil, false
 	}
+
 	l.server = server
 	if ctx.Err() != nil { // cut while it was connecting
 		l.cut()
@@ -75,6 +76,7 @@ func (l *link) discard(context.Context) { _, _ = io.Copy(io.Discard, l.client) }
 func (l *link) forward(ctx context.Context, from, to net.Conn, replies bool) {
 	line := make(chan chunk, maxChunks)
 	l.proxy.wg.Go(func() { l.receive(ctx, from, line, replies) })
+
 	for {
 		var p chunk
 		select {
@@ -82,6 +84,7 @@ func (l *link) forward(ctx context.Context, from, to net.Conn, replies bool) {
 		case <-ctx.Done():
 			return
 		}
+
 		delivered, err := l.arrive(ctx, p, replies)
 		switch {
 		case err != nil:
@@ -95,11 +98,13 @@ func (l *link) forward(ctx context.Context, from, to net.Conn, replies bool) {
 		case !delivered:
 			continue
 		}
+
 		if !replies {
 			if wait := l.proxy.admit(len(p.data)); wait > 0 && !base.Sleep(ctx, wait) {
 				return
 			}
 		}
+
 		if _, err := to.Write(p.data); err != nil {
 			l.proxy.mu.Lock()
 			l.cut()
@@ -126,6 +131,7 @@ func (l *link) receive(ctx context.Context, from net.Conn, line chan<- chunk, re
 		case <-ctx.Done():
 		}
 	}
+
 	for {
 		n, err := from.Read(buf)
 		if n > 0 {
@@ -147,6 +153,7 @@ func (l *link) arrive(ctx context.Context, what chunk, reply bool) (delivered bo
 			return false, ctx.Err()
 		}
 	}
+
 	p := l.proxy
 	for {
 		p.mu.Lock()
@@ -159,6 +166,7 @@ func (l *link) arrive(ctx context.Context, what chunk, reply bool) (delivered bo
 			return !lost, nil
 		}
 		p.mu.Unlock()
+
 		select {
 		case <-held:
 		case <-ctx.Done():

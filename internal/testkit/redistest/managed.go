@@ -37,6 +37,7 @@ func (m Managed) Client(o *redis.Options) *redis.Client {
 	if dial == nil {
 		dial = new(net.Dialer).DialContext
 	}
+
 	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
 		conn, err := dial(ctx, network, addr)
 		if err != nil {
@@ -64,12 +65,14 @@ func (c *managedConn) Write(p []byte) (int, error) {
 			return len(p), err
 		}
 		c.pending = rest
+
 		if args[0] == "eval" {
 			if c.server.DropsScriptsWithoutKeys && args[2] == "0" {
 				continue
 			}
 			args[1] = c.server.Prelude + args[1]
 		}
+
 		out = fmt.Appendf(out, "*%d\r\n", len(args))
 		for _, arg := range args {
 			out = fmt.Appendf(out, "$%d\r\n%s\r\n", len(arg), arg)
@@ -84,6 +87,7 @@ func cutCommand(b []byte) (args []string, rest []byte, err error) {
 	if _, err := fmt.Fscanf(r, "*%d\n", &count); err != nil {
 		return nil, nil, err
 	}
+
 	for range count {
 		if _, err := fmt.Fscanf(r, "$%d\n", &size); err != nil || r.Len() < size+2 {
 			return nil, nil, io.ErrUnexpectedEOF

@@ -35,6 +35,7 @@ func (s *Server) Monitor(t testing.TB) *Monitor {
 	m.feed = dial(t, s.Addr())
 	m.echo = dial(t, s.Addr())
 	feed := bufio.NewReader(m.feed)
+
 	_ = m.feed.SetDeadline(time.Now().Add(patience))
 	_, err := m.feed.Write([]byte("MONITOR\r\n"))
 	if err == nil {
@@ -47,6 +48,7 @@ func (s *Server) Monitor(t testing.TB) *Monitor {
 		t.Fatalf("redistest: start monitor: %v", err)
 	}
 	_ = m.feed.SetDeadline(time.Time{})
+
 	go m.read(feed)
 	t.Cleanup(m.close)
 	return m
@@ -80,6 +82,7 @@ func (m *Monitor) sync() error {
 	if _, err := fmt.Fprintf(m.echo, "ECHO %s\r\n", mark); err != nil {
 		return err
 	}
+
 	select {
 	case seen, open := <-m.marks:
 		if !open {
@@ -97,6 +100,7 @@ func (m *Monitor) sync() error {
 func (m *Monitor) read(feed *bufio.Reader) {
 	defer close(m.ended)
 	defer close(m.marks)
+
 	own := m.echo.LocalAddr().String()
 	for {
 		line, err := feed.ReadString('\n')
@@ -108,6 +112,7 @@ func (m *Monitor) read(feed *bufio.Reader) {
 			m.err = err
 			return
 		}
+
 		if c.Client == own {
 			select {
 			case m.marks <- c.Args[1]:
@@ -115,6 +120,7 @@ func (m *Monitor) read(feed *bufio.Reader) {
 			}
 			continue
 		}
+
 		m.mu.Lock()
 		m.calls = append(m.calls, c)
 		m.mu.Unlock()

@@ -19,6 +19,7 @@ func TestMonitor(t *testing.T) {
 	srv := redistest.Start(t)
 	rdb := srv.Client()
 	require.NoError(t, rdb.Set(t.Context(), "before", 1, 0).Err())
+
 	begin := time.Now()
 	mon := srv.Monitor(t)
 	require.Empty(t, mon.Calls())
@@ -44,6 +45,7 @@ func TestMonitor(t *testing.T) {
 func TestMonitorLosesNothing(t *testing.T) {
 	srv := redistest.Start(t)
 	mon := srv.Monitor(t)
+
 	const clients, each = 8, 500
 	var wg sync.WaitGroup
 	for range clients {

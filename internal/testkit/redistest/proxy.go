@@ -141,11 +141,13 @@ func needle(text string) []byte {
 func (p *Proxy) swallow(setting *bool, on bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	ends := *setting && !on
 	*setting = on
 	if !ends {
 		return
 	}
+
 	for l := range p.links {
 		if l.lost {
 			l.cut()
@@ -168,6 +170,7 @@ func (p *Proxy) Refuse(on bool) {
 	p.t.Helper()
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	switch {
 	case on && p.listener != nil:
 		_ = p.listener.Close()
@@ -200,10 +203,12 @@ func (p *Proxy) accept(listener net.Listener) {
 			}
 			return
 		}
+
 		ctx, cancel := context.WithCancel(context.Background())
 		l := &link{proxy: p, client: c, cancel: cancel}
 		p.mu.Lock()
 		p.links[l] = struct{}{}
+
 		// Decide now whether to connect to the server. If the link connected later, the server would
 		// see a stream without its beginning.
 		l.lost = p.blackHole
@@ -215,6 +220,7 @@ func (p *Proxy) accept(listener net.Listener) {
 			l.cut()
 		}
 		p.mu.Unlock()
+
 		p.wg.Go(func() {
 			run(ctx)
 			p.mu.Lock()

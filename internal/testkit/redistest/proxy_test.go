@@ -100,6 +100,7 @@ func TestProxyForwardsLargeStreams(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer l.Close()
+
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { // echo server
@@ -111,11 +112,13 @@ func TestProxyForwardsLargeStreams(t *testing.T) {
 			assert.NoError(t, err)
 		}
 	})
+
 	p := redistest.NewProxy(t, l.Addr().String())
 	p.Delay(5 * time.Millisecond)
 	c := dial(t, p.Addr())
 	data := make([]byte, 8<<20)
 	_, _ = rand.Read(data)
+
 	wg.Go(func() {
 		_, err := c.Write(data)
 		assert.NoError(t, err)
@@ -130,12 +133,14 @@ func TestProxyHold(t *testing.T) {
 	srv, p, c := start(t)
 	closed := dial(t, p.Addr())
 	requireWorks(t, closed)
+
 	p.Hold(true)
 	send(t, c, "SET a 1")
 	send(t, closed, "SET b 1")
 	require.NoError(t, closed.Close())
 	requireSilent(t, c)
 	require.Empty(t, srv.Keys("*"))
+
 	p.Hold(false)
 	got, err := bufio.NewReader(c).ReadString('\n')
 	require.NoError(t, err)
@@ -171,14 +176,17 @@ func TestProxyBlackHoleHidesClosedConnections(t *testing.T) {
 	require.NoError(t, err)
 	listed := func() bool { return strings.Contains(srv.Client().ClientList(t.Context()).Val(), "name=closed") }
 	require.True(t, listed())
+
 	p.BlackHole(true)
 	require.NoError(t, closed.Close())
 	requireSilent(t, c) // Gives the proxy time to detect the closed connection.
 	require.True(t, listed())
+
 	srv.Kill()
 	requireSilent(t, c)
 	late := dial(t, p.Addr())
 	requireSilent(t, late)
+
 	p.BlackHole(false)
 	requireReset(t, c)
 	requireReset(t, late)
@@ -188,6 +196,7 @@ func TestProxyDropReplies(t *testing.T) {
 	srv, p, c := start(t)
 	idle := dial(t, p.Addr())
 	requireWorks(t, idle)
+
 	p.DropReplies(true)
 	send(t, c, "SET a 1")
 	awaitKeys(t, srv, "a")
@@ -196,6 +205,7 @@ func TestProxyDropReplies(t *testing.T) {
 	awaitKeys(t, srv, "a", "b")
 	requireSilent(t, c)
 	requireSilent(t, late)
+
 	p.DropReplies(false)
 	requireReset(t, c)
 	requireReset(t, late)
@@ -252,6 +262,7 @@ func TestProxyEndsWithTheTest(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			srv, p, c := start(t)
 			addr = p.Addr()
+
 			tc.set(p)
 			srv.Pause()
 			send(t, c, "PING")
@@ -269,14 +280,17 @@ func TestProxyLoseDropsOnlyMatchingMessages(t *testing.T) {
 		_, err := r.ReadString('\n')
 		require.NoError(t, err)
 	}
+
 	p.Lose("secret")
 	publish := func(message string) {
 		got, err := roundTrip(other, "PUBLISH inbox "+message)
 		require.NoError(t, err)
 		require.Equal(t, ":1\r\n", got)
 	}
+
 	publish("secret")
 	requireSilent(t, c)
+
 	publish("open")
 	var got []string
 	for range 7 {
@@ -285,6 +299,7 @@ func TestProxyLoseDropsOnlyMatchingMessages(t *testing.T) {
 		got = append(got, line)
 	}
 	require.Equal(t, "open\r\n", got[6], "later messages must still arrive")
+
 	p.Lose("")
 	requireWorks(t, other)
 }
@@ -295,6 +310,7 @@ func TestNoConnectionSurvivesRefuseAndCutAll(t *testing.T) {
 	p := redistest.NewProxy(t, srv.Addr())
 	for range 300 {
 		conns := []net.Conn{dial(t, p.Addr()), dial(t, p.Addr()), dial(t, p.Addr())}
+
 		p.Refuse(true)
 		p.CutAll()
 		for _, c := range conns {

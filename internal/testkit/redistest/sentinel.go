@@ -40,12 +40,14 @@ func StartSentinel(t testing.TB, config ...string) *Sentinel {
 	t.Helper()
 	s := &Sentinel{t: t, servers: start(t, 3, standalone, slices.Concat(replicated, config))}
 	s.replicate()
+
 	s.sentinels = start(t, 3, sentinel, []string{
 		fmt.Sprintf("sentinel monitor %s 127.0.0.1 %d 2", masterName, s.servers[0].port),
 		"sentinel down-after-milliseconds " + masterName + " 1000",
 		"sentinel failover-timeout " + masterName + " 3000",
 		"sentinel parallel-syncs " + masterName + " 2",
 	})
+
 	// Sentinels discover each other through published messages. The first PING must be sent long
 	// before down-after passes, or every new connection briefly appears to be down. However, a
 	// replica can be promoted only if its last INFO reply, requested once a second, is newer than
@@ -61,6 +63,7 @@ func (s *Sentinel) replicate() {
 	s.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
+
 	master, replicas := s.servers[0], s.servers[1:]
 	for _, r := range replicas {
 		if err := errors.Join(
@@ -92,6 +95,7 @@ func (s *Sentinel) tune(periods ...any) {
 func (s *Sentinel) complete() error {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
+
 	for _, srv := range s.sentinels {
 		replicas, err := listInstances(ctx, srv, "replicas")
 		if err != nil {
@@ -101,6 +105,7 @@ func (s *Sentinel) complete() error {
 		if err != nil {
 			return err
 		}
+
 		// An instance that is down or not yet connected has additional flags.
 		replicas = slices.DeleteFunc(replicas, func(r map[string]string) bool {
 			return r["flags"] != "slave" || r["master-link-status"] != "ok"
@@ -166,6 +171,7 @@ func (s *Sentinel) AwaitMaster(not *Server) *Server {
 			return fmt.Errorf("the sentinels name %v", addrs(named))
 		}
 		master = named[0]
+
 		ctx, cancel := context.WithTimeout(context.Background(), replyTimeout)
 		defer cancel()
 		role, err := master.client.Do(ctx, "role").Slice()
@@ -188,6 +194,7 @@ func (s *Sentinel) Failover() {
 				return err
 			}
 		}
+
 		ctx, cancel := context.WithTimeout(context.Background(), replyTimeout)
 		defer cancel()
 		return s.sentinels[0].client.Do(ctx, "sentinel", "failover", masterName).Err()

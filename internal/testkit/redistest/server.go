@@ -100,6 +100,7 @@ func (s *Server) await(config []string) {
 		}
 		s.launch(config)
 	}
+
 	// Keep the handshake minimal, because it appears in Monitor and Commands.
 	s.client = redis.NewClient(&redis.Options{
 		Addr:                     s.Addr(),
@@ -141,11 +142,13 @@ func (s *Server) Restart() {
 		if err == nil {
 			break
 		}
+
 		// A child of the old process may still hold the port.
 		if !errors.Is(err, errPortTaken) || time.Now().After(deadline) {
 			s.t.Fatal(err)
 		}
 	}
+
 	s.ping()
 }
 
@@ -188,6 +191,7 @@ func configure(t testing.TB, port int, config []string) string {
 		// can postpone a write during an fsync.
 		"appendfsync no",
 	}, config...)
+
 	path := filepath.Join(t.TempDir(), "redis.conf")
 	if err := os.WriteFile(path, []byte(strings.Join(lines, "\n")+"\n"), 0o600); err != nil {
 		t.Fatalf("redistest: write configuration: %v", err)

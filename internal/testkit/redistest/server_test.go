@@ -61,6 +61,7 @@ func TestStopsAfterTheTest(t *testing.T) {
 		})
 		srv.Restart()
 	})
+
 	require.NotEmpty(t, dir)
 	assert.NoDirExists(t, dir)
 	assert.ErrorIs(t, ping(addr), syscall.ECONNREFUSED)
@@ -123,10 +124,12 @@ func TestRestart(t *testing.T) {
 			srv := redistest.Start(t, tc.config...)
 			addr, before := srv.Addr(), runID(t, srv)
 			require.NoError(t, srv.Client().Set(t.Context(), "k", "v", 0).Err())
+
 			if tc.kill {
 				srv.Kill()
 				require.ErrorIs(t, ping(addr), syscall.ECONNREFUSED)
 			}
+
 			srv.Restart()
 			assert.Equal(t, addr, srv.Addr())
 			assert.NoError(t, ping(addr))

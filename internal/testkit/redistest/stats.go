@@ -13,6 +13,7 @@ func (s *Server) Keys(pattern string) []string {
 	s.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
+
 	var keys []string
 	scan := s.client.Scan(ctx, 0, pattern, 1000).Iterator()
 	for scan.Next(ctx) {
@@ -21,6 +22,7 @@ func (s *Server) Keys(pattern string) []string {
 	if err := scan.Err(); err != nil {
 		s.t.Fatalf("redistest: scan keys: %v", err)
 	}
+
 	slices.Sort(keys)
 	return slices.Compact(keys) // SCAN may return a key twice
 }
@@ -40,10 +42,12 @@ func (s *Server) Commands(names ...string) map[string]int64 {
 	if err != nil {
 		s.t.Fatalf("redistest: read command statistics: %v", err)
 	}
+
 	calls := make(map[string]int64)
 	for _, name := range names {
 		calls[name] = 0
 	}
+
 	for line := range strings.Lines(info) {
 		// cmdstat_get:calls=2,usec=5,…
 		name, stat, ok := strings.Cut(strings.TrimPrefix(line, "cmdstat_"), ":calls=")

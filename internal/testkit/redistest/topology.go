@@ -53,11 +53,13 @@ func eventually(t testing.TB, what string, check func() error) {
 func askAll[A any](servers []*Server, query func(context.Context, *redis.Client) (A, error)) map[*Server]A {
 	ctx, cancel := context.WithTimeout(context.Background(), replyTimeout)
 	defer cancel()
+
 	var (
 		wg      sync.WaitGroup
 		mu      sync.Mutex
 		answers = make(map[*Server]A, len(servers))
 	)
+
 	for _, s := range servers {
 		if s.down() {
 			continue // The client would retry for a long time and log errors.
@@ -96,6 +98,7 @@ func inSync(ctx context.Context, master *Server, replicas ...*Server) error {
 			return fmt.Errorf("link of %s: %q", r.Addr(), link)
 		}
 	}
+
 	info, err := master.client.Info(ctx, "replication").Result()
 	if err != nil {
 		return err

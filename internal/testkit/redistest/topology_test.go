@@ -16,6 +16,7 @@ import (
 
 func TestClusterFailover(t *testing.T) {
 	t.Parallel()
+
 	c := redistest.StartCluster(t, "maxmemory 5mb")
 	servers := c.Servers()
 	require.Len(t, servers, 6)
@@ -28,6 +29,7 @@ func TestClusterFailover(t *testing.T) {
 			assert.Same(t, srv, c.Owner(c.Key(srv, "key-")))
 		}
 	}
+
 	// By default, go-redis checks only once a minute whether an unreachable master was replaced.
 	rdb := c.Client(func(o *redis.ClusterOptions) { o.ClusterStateReloadInterval = 100 * time.Millisecond })
 	for _, owner := range servers[:3] {
@@ -43,6 +45,7 @@ func TestClusterFailover(t *testing.T) {
 	require.Equal(t, []*redistest.Server{servers[0], replica, servers[2]}, c.Masters())
 	require.Equal(t, []string{a}, replica.Keys("*"))
 	setEventually(t, rdb, b)
+
 	first.Restart()
 	awaitReplica(t, first, replica)
 	require.Same(t, first, c.Replica(replica))
@@ -58,6 +61,7 @@ func TestClusterFailover(t *testing.T) {
 
 func TestClusterMigrate(t *testing.T) {
 	t.Parallel()
+
 	var all []string
 	t.Run("test", func(t *testing.T) {
 		c := redistest.StartCluster(t)
@@ -76,10 +80,12 @@ func TestClusterMigrate(t *testing.T) {
 		assert.NoError(t, direct.Get(t.Context(), key).Err())
 		assert.ErrorContains(t, direct.MGet(t.Context(), key, new1).Err(), "TRYAGAIN")
 		assert.ErrorContains(t, direct.MGet(t.Context(), new1, new2).Err(), "ASK ")
+
 		require.NoError(t, rdb.Set(t.Context(), new1, 1, 0).Err(), "the client must follow the redirect")
 		require.NoError(t, rdb.Set(t.Context(), new2, 2, 0).Err())
 		require.ElementsMatch(t, []string{new1, new2}, to.Keys("*"))
 		assert.ErrorContains(t, rdb.MGet(t.Context(), new1, new2+"x").Err(), "TRYAGAIN", "the new master also has only some of the keys")
+
 		finish()
 		require.Same(t, to, c.AwaitOwner(key, from))
 		require.Same(t, to, c.Owner(key))
@@ -95,6 +101,7 @@ func TestClusterMigrate(t *testing.T) {
 		require.Equal(t, from, c.Masters()[0])
 		to.Pause()
 	})
+
 	require.Len(t, all, 6)
 	for _, addr := range all {
 		assert.ErrorIs(t, ping(addr), syscall.ECONNREFUSED)
@@ -103,6 +110,7 @@ func TestClusterMigrate(t *testing.T) {
 
 func TestSentinel(t *testing.T) {
 	t.Parallel()
+
 	sen := redistest.StartSentinel(t, "maxmemory 5mb")
 	first := sen.Master()
 	require.Len(t, sen.Addrs(), 3)
@@ -112,6 +120,7 @@ func TestSentinel(t *testing.T) {
 	for _, srv := range sen.Servers() {
 		assert.Equal(t, "5242880", srv.Client().ConfigGet(t.Context(), "maxmemory").Val()["maxmemory"])
 	}
+
 	rdb := sen.Client(func(o *redis.FailoverOptions) { o.ClientName = "under-test" })
 	require.Equal(t, "under-test", rdb.ClientGetName(t.Context()).Val())
 	setReplicated(t, rdb, "a", 2)
@@ -126,6 +135,7 @@ func TestSentinel(t *testing.T) {
 	require.Same(t, second, sen.Master())
 	require.Equal(t, []string{"a"}, second.Keys("*"))
 	setEventually(t, rdb, "b")
+
 	first.Restart()
 	awaitReplica(t, first, second)
 	require.Equal(t, []string{"a", "b"}, first.Keys("*"))
@@ -145,6 +155,7 @@ func TestSentinel(t *testing.T) {
 // A paused master is replaced too, and all processes stop when the test ends.
 func TestSentinelStopsAfterTheTest(t *testing.T) {
 	t.Parallel()
+
 	var addrs []string
 	t.Run("test", func(t *testing.T) {
 		sen := redistest.StartSentinel(t)
@@ -152,10 +163,12 @@ func TestSentinelStopsAfterTheTest(t *testing.T) {
 			addrs = append(addrs, srv.Addr())
 		}
 		addrs = append(addrs, sen.Addrs()...)
+
 		first := sen.Master()
 		first.Pause()
 		require.NotSame(t, first, sen.AwaitMaster(first))
 	})
+
 	require.Len(t, addrs, 6)
 	for _, addr := range addrs {
 		assert.ErrorIs(t, ping(addr), syscall.ECONNREFUSED)

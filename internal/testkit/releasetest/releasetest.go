@@ -57,6 +57,7 @@ func extractRelease(t testing.TB, commit string) string {
 	if exec.Command(git, "cat-file", "-e", commit+"^{commit}").Run() != nil {
 		testkit.Missing(t, "the released commit "+commit[:7]+" is not in this clone: use a full git clone, or run git fetch --unshallow")
 	}
+
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		cache = t.TempDir()
@@ -70,10 +71,12 @@ func extractRelease(t testing.TB, commit string) string {
 	partial, err := os.MkdirTemp(filepath.Dir(dir), "partial-")
 	require.NoError(t, err)
 	defer os.RemoveAll(partial)
+
 	repository := string(bytes.TrimSpace(output(t, exec.Command(git, "rev-parse", "--show-toplevel"))))
 	untar := exec.Command("tar", "-xf", "-", "-C", partial)
 	untar.Stdin = bytes.NewReader(output(t, exec.Command(git, "-C", repository, "archive", commit)))
 	output(t, untar)
+
 	if err := os.Rename(partial, dir); err != nil {
 		require.DirExists(t, dir, err) // A concurrent run may have been faster.
 	}

@@ -55,6 +55,7 @@ func (s *faultyStore) find(name string) *reservations.Subject {
 	if s.subjects[name] == nil {
 		s.subjects[name] = new(reservations.Subject)
 	}
+
 	if s.has("refunds a lapsed reservation") {
 		for id, until := range s.expiry {
 			if time.Now().After(until) {
@@ -84,6 +85,7 @@ func (s *faultyStore) distort(r *reservations.Reservation) {
 			l.Length *= 1000
 		}
 	}
+
 	slots := slices.ContainsFunc(r.Limits, func(l reservations.Limit) bool { return l.Kind == reservations.Slots })
 	switch {
 	case s.has("counts a repeated reservation twice"):
@@ -101,6 +103,7 @@ func (s *faultyStore) distort(r *reservations.Reservation) {
 func (s *faultyStore) Reserve(_ context.Context, subject string, r reservations.Reservation) (reservations.Reply, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.has("checks and reserves in two steps") {
 		reply := s.find(subject).Reserve(s.now(), r, true)
 		s.mu.Unlock()
@@ -125,6 +128,7 @@ func (s *faultyStore) reserve(subject string, r reservations.Reservation, look b
 	s.distort(&r)
 	state := s.find(subject)
 	reply := state.Reserve(s.now(), r, look)
+
 	switch {
 	case s.has("reserves only some limits") && reply.Denied >= 0:
 		some := r
@@ -165,6 +169,7 @@ func (s *faultyStore) Look(_ context.Context, subject string, r reservations.Res
 func (s *faultyStore) Settle(_ context.Context, subject, id string, tokens int64) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	r := s.requested[id]
 	state := s.find(subject)
 	var err error
@@ -181,6 +186,7 @@ func (s *faultyStore) Settle(_ context.Context, subject, id string, tokens int64
 	default:
 		err = state.Settle(s.now(), id, tokens)
 	}
+
 	if s.has("accepts a second settlement") {
 		return nil
 	}
@@ -270,6 +276,7 @@ func TestSuiteFindsFaults(t *testing.T) {
 			})
 		})
 	}
+
 	for _, o := range all {
 		require.True(t, covered[o.name], "no fault shows that %q can fail", o.name)
 	}

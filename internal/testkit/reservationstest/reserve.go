@@ -55,11 +55,13 @@ func testLook(t testing.TB, s subject) {
 		require.NoError(t, err)
 		return reply
 	}
+
 	for range 3 {
 		reply := look(reservation(60, requests(9), tokens(100), slots(9)))
 		require.Equal(t, -1, reply.Denied)
 		requireStandings(t, reply, 1, 60, 1)
 	}
+
 	s.requireReserved(t, reservation(60, requests(9), tokens(100), slots(9)), 1, 60, 1)
 	reply := look(reservation(60, requests(9), tokens(100), slots(9)))
 	require.Equal(t, 1, reply.Denied)
@@ -81,11 +83,14 @@ func testSettle(t testing.TB, s subject) {
 	less, more, nothing := reservation(60, tokens(100)), reservation(30, tokens(100)), reservation(5, tokens(100))
 	s.requireReserved(t, less, 60)
 	s.requireReserved(t, more, 90)
+
 	s.settle(t, less, 10)
 	s.requireSpent(t, tokens(0), 40)
 	s.requireReserved(t, nothing, 45)
+
 	s.settle(t, more, 300)
 	s.requireSpent(t, tokens(0), 315)
+
 	s.settle(t, nothing, 0)
 	s.requireDenied(t, reservation(1, tokens(100)), 0, 310)
 	s.requireDenied(t, reservation(0, tokens(100)), 0, 310)
@@ -124,9 +129,11 @@ func testLapse(t testing.TB, s subject) {
 	r := reservation(60, requests(9), tokens(100), slots(1))
 	r.TTL = short
 	s.requireReserved(t, r, 1, 60, 1)
+
 	s.requireChangeAfter(t, short, slots(0), 1, 0)
 	s.requireSpent(t, requests(0), 1)
 	s.requireSpent(t, tokens(0), 60)
+
 	other := reservation(1, slots(1))
 	s.requireReserved(t, other, 1)
 	s.settle(t, r, 90) // a lapsed reservation can still be settled
@@ -154,10 +161,12 @@ func testHeld(t testing.TB, s subject) {
 		require.Equal(t, 0, reply.Denied)
 		require.Equal(t, want, reply.Held)
 	}
+
 	spent, running := reservation(30, requests(9), tokens(100)), reservation(60, requests(9), tokens(100))
 	s.requireReserved(t, spent, 1, 30)
 	s.settle(t, spent, 30)
 	s.requireReserved(t, running, 2, 90)
+
 	requireHeld(true, reservation(70, tokens(100)))
 	requireHeld(false, reservation(71, tokens(100)))
 	requireHeld(false, reservation(101, tokens(100)))

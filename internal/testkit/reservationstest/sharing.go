@@ -19,6 +19,7 @@ func testIndependentLimits(t testing.TB, s subject) {
 		l.Name = name
 		all = append(all, l)
 	}
+
 	for i, l := range all {
 		s.requireReserved(t, reservation(int64(i)+1, l), int64(i)+1)
 	}
@@ -75,6 +76,7 @@ func testConcurrentReserve(t testing.TB, s subject) {
 			made.Add(1)
 		}
 	})
+
 	require.Zero(t, failed.Load())
 	require.EqualValues(t, 3, made.Load())
 	s.requireSpent(t, requests(0), 3)

@@ -68,6 +68,7 @@ import (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
+
 	addr := flag.String("redis", "", "host:port of Redis")
 	ttl := flag.Duration("ttl", time.Second, "TTL of a lease")
 	keep := flag.Duration("replay", 0, "how long responses are kept; 0: none are")
@@ -83,6 +84,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	opts := []middleware.Option{middleware.WithTTL(*ttl), middleware.WithWait(2 * time.Minute), middleware.WithObserver(released)}
 	if *keep > 0 {
 		var how []replay.Option
@@ -94,26 +96,31 @@ func main() {
 	if *joins {
 		opts = append(opts, middleware.WithJoin(join.New(locks)))
 	}
+
 	var handler http.Handler = pod{rdb, *deaf}
 	if limits != nil {
 		handler = spender{rdb}
 		opts = append(opts, middleware.WithQuota(limits.budget(locks)), middleware.WithObserver(func(context.Context, lock.Event) {}))
 	}
+
 	guard := httplock.New(locks, keyfuncs.PathValue("key"), opts...)
 	mux := http.NewServeMux()
 	mux.Handle("POST /{key}", guard(handler))
 	mux.HandleFunc("GET /cpu", cpu)
+
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		log.Fatal(err)
 	}
 	fmt.Printf("listening %s\n", listener.Addr())
+
 	srv := &http.Server{Handler: mux}
 	go func() {
 		if err := srv.Serve(listener); err != http.ErrServerClosed {
 			log.Fatal(err)
 		}
 	}()
+
 	<-ctx.Done()
 	if err := srv.Shutdown(context.Background()); err != nil {
 		log.Fatal(err)
@@ -150,20 +157,24 @@ func (p pod) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+
 	if k := r.Header.Get("Idempotency-Key"); k != "" {
 		if err := p.rdb.Incr(r.Context(), "runs:"+k).Err(); err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
 			return
 		}
 	}
+
 	lease, _ := lock.From(r.Context())
 	fmt.Printf("start fence=%d store=%s\n", lease.Fence(), p.store(r.Context(), lease))
+
 	finished := time.NewTimer(work)
 	defer finished.Stop()
 	done := r.Context().Done()
 	if p.deaf {
 		done = nil
 	}
+
 	select {
 	case <-finished.C:
 		fmt.Printf("end fence=%d store=%s\n", lease.Fence(), p.store(r.Context(), lease))

@@ -28,10 +28,12 @@ func (ls *limits) Set(text string) error {
 		if err != nil {
 			return fmt.Errorf("%s: %w", item, err)
 		}
+
 		if window == "month" {
 			*ls = append(*ls, limit(kind, n, quota.PerMonth(nil)))
 			continue
 		}
+
 		length, err := time.ParseDuration(window)
 		if err != nil && kind != "slots" {
 			return fmt.Errorf("%s: %w", item, err)
@@ -74,6 +76,7 @@ func (s spender) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+
 	began, err := s.rdb.Time(r.Context()).Result()
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -81,12 +84,14 @@ func (s spender) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	_, _ = fmt.Fprintf(w, "began %d\n", began.UnixMilli())
 	_ = http.NewResponseController(w).Flush()
+
 	finished := time.NewTimer(work)
 	defer finished.Stop()
 	select {
 	case <-finished.C:
 	case <-r.Context().Done():
 	}
+
 	reserved, _ := quota.From(r.Context())
 	_, _ = fmt.Fprintf(w, "settled %v\n", reserved.Settle(r.Context(), spend))
 }

@@ -27,11 +27,13 @@ func StartEnsemble(t testing.TB, settings ...string) Ensemble {
 		_, electionPort, _ := net.SplitHostPort(redistest.FreeAddr(t))
 		settings = append(settings, fmt.Sprintf("server.%d=%s:%s", i+1, redistest.FreeAddr(t), electionPort))
 	}
+
 	for i := range e {
 		dir := t.TempDir()
 		require.NoError(t, os.WriteFile(filepath.Join(dir, "myid"), fmt.Append(nil, i+1), 0o600))
 		e[i] = launch(t, dir, settings)
 	}
+
 	for _, srv := range e {
 		srv.AwaitServing()
 	}

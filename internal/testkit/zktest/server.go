@@ -81,6 +81,7 @@ func classpath(t testing.TB) string {
 	if path := os.Getenv("ZOOKEEPER_CLASSPATH"); path != "" {
 		return path
 	}
+
 	for _, path := range []string{
 		// Debian's manifest omits netty-codec, which TLS needs.
 		"/usr/share/java/zookeeper.jar:/usr/share/java/netty-codec.jar:/usr/share/java/slf4j-simple.jar",
@@ -92,6 +93,7 @@ func classpath(t testing.TB) string {
 			return path
 		}
 	}
+
 	testkit.Missing(t, "ZooKeeper is not installed: run "+install)
 	return ""
 }

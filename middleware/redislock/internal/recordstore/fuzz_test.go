@@ -16,11 +16,13 @@ func FuzzStoredValue(f *testing.F) {
 		f.Add(value, false)
 		f.Add(value, true)
 	}
+
 	f.Fuzz(func(t *testing.T, value string, quorum bool) {
 		record, err := parseRecord(value)
 		if quorum {
 			record, err = newestRecord([]any{nil, value})
 		}
+
 		switch {
 		case err != nil:
 			require.ErrorIs(t, err, lock.ErrUnavailable)
