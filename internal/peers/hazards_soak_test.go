@@ -28,6 +28,7 @@ func TestHazardManyWaitersDelayTheRelease(t *testing.T) {
 	const waiters = 1000
 	smallPool := redis.Options{PoolSize: 2}
 	oneWay := 5 * time.Millisecond
+
 	t.Run("redsync", func(t *testing.T) {
 		server, proxy := start(t)
 		client := dial(t, proxy.Addr(), smallPool)
@@ -35,6 +36,7 @@ func TestHazardManyWaitersDelayTheRelease(t *testing.T) {
 		newMutex := func() *redsync.Mutex { return rs.NewMutex("key", redsync.WithExpiry(longTTL)) }
 		held := newMutex()
 		require.NoError(t, held.Lock())
+
 		proxy.Delay(oneWay)
 		var group sync.WaitGroup
 		ctx, stopWaiting := context.WithCancel(t.Context())
@@ -48,13 +50,16 @@ func TestHazardManyWaitersDelayTheRelease(t *testing.T) {
 		_, err := held.UnlockContext(bounded)
 		assert.ErrorIs(t, err, context.DeadlineExceeded)
 		assert.Greater(t, server.Client().PTTL(t.Context(), "key").Val(), longTTL/2)
+
 		stopWaiting()
 		group.Wait()
 	})
+
 	t.Run("redislock", func(t *testing.T) {
 		_, proxy := start(t)
 		l := newRedislock(t, dial(t, proxy.Addr(), smallPool))
 		held := acquire(t, l, "key", lock.Options{TTL: longTTL})
+
 		proxy.Delay(oneWay)
 		var group sync.WaitGroup
 		ctx, stopWaiting := context.WithCancel(t.Context())
@@ -77,6 +82,7 @@ func TestHazardManyWaitersDelayTheRelease(t *testing.T) {
 		startedAt := time.Now()
 		assert.NoError(t, held.Release(t.Context()))
 		assert.Less(t, time.Since(startedAt), time.Second)
+
 		stopWaiting()
 		group.Wait()
 	})
@@ -91,15 +97,18 @@ func TestHazardTryLockBlocksForTenSecondsInAnOutage(t *testing.T) {
 		t.Parallel()
 		_, proxy := start(t)
 		m := newRedsync(t, dial(t, proxy.Addr(), redis.Options{})).NewMutex("key")
+
 		proxy.BlackHole(true)
 		startedAt := time.Now()
 		require.Error(t, requireResult(t, begin(m.TryLock), 2*patience))
 		assert.Greater(t, time.Since(startedAt), 8*time.Second)
 	})
+
 	t.Run("redislock", func(t *testing.T) {
 		t.Parallel()
 		_, proxy := start(t)
 		l := newRedislock(t, dial(t, proxy.Addr(), redis.Options{}))
+
 		proxy.BlackHole(true)
 		for _, wait := range []time.Duration{0, longTTL} {
 			result := begin(func() error {
@@ -123,6 +132,7 @@ func TestHazardUntilRacesWithExtend(t *testing.T) {
 		bin := proctest.Build(t, "github.com/reqlock/reqlock/internal/peers/testdata/"+program, "-race")
 		return proctest.Start(t, exec.Command(bin, server.Addr()))
 	}
+
 	t.Run("redsync", func(t *testing.T) {
 		t.Parallel()
 		p := run(t, "redsync")
@@ -130,6 +140,7 @@ func TestHazardUntilRacesWithExtend(t *testing.T) {
 		assert.Contains(t, p.Output(), report)
 		assert.Contains(t, p.Output(), "redsync/v4.(*Mutex).Until()")
 	})
+
 	t.Run("redislock", func(t *testing.T) {
 		t.Parallel()
 		p := run(t, "redislock")

@@ -30,6 +30,7 @@ func TestHazardAbandonedAcquireLeavesTheKeyLocked(t *testing.T) {
 		{"redsync", redis.Options{}},
 		{"redsync with ContextTimeoutEnabled", redis.Options{ContextTimeoutEnabled: true}},
 	}
+
 	for _, c := range plain {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
@@ -41,6 +42,7 @@ func TestHazardAbandonedAcquireLeavesTheKeyLocked(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 			defer cancel()
 			require.Error(t, m.LockContext(ctx))
+
 			proxy.Hold(false)
 			require.Eventually(t, func() bool { return len(server.Keys("key")) == 1 }, patience, time.Millisecond)
 
@@ -51,6 +53,7 @@ func TestHazardAbandonedAcquireLeavesTheKeyLocked(t *testing.T) {
 			assert.Greater(t, server.Client().PTTL(t.Context(), "key").Val(), longTTL/2)
 		})
 	}
+
 	t.Run("redislock", func(t *testing.T) {
 		t.Parallel()
 		server, proxy := start(t)
@@ -63,6 +66,7 @@ func TestHazardAbandonedAcquireLeavesTheKeyLocked(t *testing.T) {
 		defer cancel()
 		_, err := l.Acquire(ctx, "key", lock.Options{TTL: longTTL, Wait: longTTL})
 		require.ErrorIs(t, err, context.DeadlineExceeded)
+
 		proxy.Hold(false)
 		require.Eventually(t, func() bool { // Only the acquire command contains the fence key.
 			for _, call := range monitor.Calls().TopLevel() {
@@ -93,10 +97,12 @@ func TestHazardLostReplyIsReportedAsTaken(t *testing.T) {
 		proxy.DropReplies(true)
 		result := begin(m.TryLock)
 		require.Eventually(t, func() bool { return len(server.Keys("key")) == 1 }, patience, time.Millisecond)
+
 		cut(proxy)
 		requireTaken(t, requireResult(t, result, patience))
 		require.Empty(t, server.Keys("key"))
 	})
+
 	t.Run("redislock", func(t *testing.T) {
 		t.Parallel()
 		server, proxy := start(t)
@@ -109,6 +115,7 @@ func TestHazardLostReplyIsReportedAsTaken(t *testing.T) {
 			return err
 		})
 		require.Eventually(t, func() bool { return len(server.Keys(lockKey)) == 1 }, patience, time.Millisecond)
+
 		cut(proxy)
 		// The Locker repeats the command and finds its own lock. If that takes too long, the
 		// result is unknown and Acquire returns ErrUnavailable.
@@ -148,9 +155,11 @@ func TestHazardExtendBlocksAfterTheLockExpires(t *testing.T) {
 		peer := newRedsync(t, server.Client()).NewMutex("key", redsync.WithTries(1000))
 		require.NoError(t, peer.Lock())
 		assert.False(t, returned(extension), "Extend returned before the peer got the key")
+
 		proxy.BlackHole(false)
 		requireTaken(t, requireResult(t, extension, patience))
 	})
+
 	t.Run("redislock", func(t *testing.T) {
 		t.Parallel()
 		server, proxy := start(t)
@@ -181,6 +190,7 @@ func TestHazardExtendSilentlyRetakesALostLock(t *testing.T) {
 		{"redsync", nil, false},
 		{"redsync with WithSetNXOnExtend", []redsync.Option{redsync.WithSetNXOnExtend()}, true},
 	}
+
 	for _, c := range plain {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
@@ -188,6 +198,7 @@ func TestHazardExtendSilentlyRetakesALostLock(t *testing.T) {
 			rs := newRedsync(t, server.Client())
 			m := rs.NewMutex("key", c.options...)
 			require.NoError(t, m.Lock())
+
 			require.NoError(t, server.Client().Del(t.Context(), "key").Err())
 			other := rs.NewMutex("key")
 			require.NoError(t, other.Lock())
@@ -206,11 +217,13 @@ func TestHazardExtendSilentlyRetakesALostLock(t *testing.T) {
 			require.Equal(t, m.Value(), server.Client().Get(t.Context(), "key").Val())
 		})
 	}
+
 	t.Run("redislock", func(t *testing.T) {
 		t.Parallel()
 		server, _ := start(t)
 		l, peer := newRedislock(t, server.Client()), newRedislock(t, server.Client())
 		lease := acquire(t, l, "key", lock.Options{TTL: 3 * time.Second})
+
 		require.NoError(t, server.Client().Del(t.Context(), lockKey).Err())
 		other := acquire(t, peer, "key", lock.Options{})
 		require.NoError(t, other.Release(t.Context()))
@@ -236,6 +249,7 @@ func TestHazardValidIsTrueAfterTheLockExpires(t *testing.T) {
 		rs := newRedsync(t, dial(t, proxy.Addr(), redis.Options{}))
 		m := rs.NewMutex("key", redsync.WithExpiry(ttl))
 		require.NoError(t, m.Lock())
+
 		proxy.Delay(oneWay)
 		//lint:ignore SA1019 the test shows the hazard of this deprecated method
 		valid, err := m.Valid()
@@ -243,10 +257,12 @@ func TestHazardValidIsTrueAfterTheLockExpires(t *testing.T) {
 		require.True(t, valid)
 		require.Less(t, m.Until(), time.Now())
 	})
+
 	t.Run("redislock", func(t *testing.T) {
 		t.Parallel()
 		server, proxy := start(t)
 		l := newRedislock(t, dial(t, proxy.Addr(), redis.Options{}))
+
 		proxy.Delay(100 * time.Millisecond)
 		_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: 150 * time.Millisecond})
 		require.ErrorIs(t, err, lock.ErrUnavailable, "the grant arrived after its TTL")
@@ -293,11 +309,13 @@ func TestHazardCallsIgnoreTheContextDeadline(t *testing.T) {
 			for _, result := range results {
 				assert.False(t, returned(result))
 			}
+
 			outage.end(server, proxy)
 			for _, result := range results {
 				_ = requireResult(t, result, patience)
 			}
 		})
+
 		t.Run("redislock/"+outage.name, func(t *testing.T) {
 			t.Parallel()
 			server, proxy := start(t)
@@ -336,10 +354,12 @@ func TestHazardOutageLooksLikeAHeldKey(t *testing.T) {
 			return rs.NewMutex("key").LockContext(ctx)
 		}
 		require.Equal(t, redsync.ErrFailed, lockFor(500*time.Millisecond))
+
 		proxy.Refuse(true)
 		proxy.CutAll()
 		require.Equal(t, redsync.ErrFailed, lockFor(500*time.Millisecond))
 	})
+
 	t.Run("redislock", func(t *testing.T) {
 		t.Parallel()
 		server, proxy := start(t)
@@ -347,6 +367,7 @@ func TestHazardOutageLooksLikeAHeldKey(t *testing.T) {
 		l := newRedislock(t, dial(t, proxy.Addr(), redis.Options{}))
 		_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: 500 * time.Millisecond})
 		require.ErrorIs(t, err, lock.ErrBusy)
+
 		proxy.Refuse(true)
 		proxy.CutAll()
 		_, err = l.Acquire(t.Context(), "key", lock.Options{Wait: 500 * time.Millisecond})

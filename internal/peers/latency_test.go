@@ -42,12 +42,14 @@ func BenchmarkLatency(b *testing.B) {
 				for _, pod := range pods {
 					sendAtRate(b, pod, rate) // opens the connections
 				}
+
 				latencies := make(map[string][]time.Duration)
 				for b.Loop() {
 					for _, name := range slices.Sorted(maps.Keys(pods)) {
 						latencies[name] = append(latencies[name], sendAtRate(b, pods[name], rate)...)
 					}
 				}
+
 				baseline := medianSeconds(latencies["redsync"])
 				b.ReportMetric(0, "ns/op")
 				b.ReportMetric(baseline*1000, "redsync-ms")
@@ -72,6 +74,7 @@ func BenchmarkOverhead(b *testing.B) {
 	pods := guardedHandlers(b, server.Addr(), noContent)
 	pods["memlock"] = httplock.New(memlock.New(), keyfuncs.Header("User"))(noContent)
 	pods["redsync+fence"] = behindRedsync(fencingClient{client, script}, noContent)
+
 	latencies := make(map[string][]time.Duration)
 	for b.Loop() {
 		for name, pod := range pods {
@@ -80,6 +83,7 @@ func BenchmarkOverhead(b *testing.B) {
 			}
 		}
 	}
+
 	require.NoError(b, client.Get(b.Context(), "fence:lock:0").Err(), "the fence script has not run")
 	b.ReportMetric(0, "ns/op")
 	for name, times := range latencies {

@@ -65,6 +65,7 @@ func BenchmarkLockers(b *testing.B) {
 			b.Run("handoff", func(b *testing.B) { measureHandoff(b, pod, peer) })
 		})
 	}
+
 	for _, goroutines := range []int{1, 64} {
 		b.Run(fmt.Sprint("zklock_to_zk.Lock/goroutines=", goroutines), func(b *testing.B) {
 			measureRatio(b, goroutines, openZklock(b), fromZooKeeper(zookeeper.Client(b)))
@@ -81,11 +82,13 @@ func measureRatio(b *testing.B, goroutines int, pod, baseline lockFunc) {
 		return time.Since(start).Seconds()
 	}
 	round(baseline) // creates the parent nodes
+
 	var podTime, baselineTime float64
 	for b.Loop() {
 		podTime += round(pod)
 		baselineTime += round(baseline)
 	}
+
 	b.ReportMetric(0, "ns/op")
 	b.ReportMetric(baselineTime/podTime, "ratio")
 }
@@ -156,12 +159,14 @@ func measureHandoff(b *testing.B, holder, waiter lockFunc) {
 			}
 			return unlock()
 		})
+
 		time.Sleep(20*time.Millisecond + rand.N(20*time.Millisecond))
 		released := time.Now()
 		require.NoError(b, unlock())
 		require.NoError(b, <-done)
 		times = append(times, granted.Sub(released))
 	}
+
 	slices.Sort(times)
 	b.ReportMetric(0, "ns/op")
 	b.ReportMetric(times[len(times)/2].Seconds()*1000, "ms/handoff")

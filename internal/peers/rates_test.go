@@ -27,6 +27,7 @@ func BenchmarkRates(b *testing.B) {
 	client := redis.NewClient(&redis.Options{Addr: server.Addr()})
 	defer client.Close()
 	limiter := redis_rate.NewLimiter(client)
+
 	locks, err := redislock.New(server.Client(), redislock.WithObserver(func(context.Context, lock.Event) {}))
 	require.NoError(b, err)
 	defer func() { require.NoError(b, locks.Close()) }()
@@ -52,6 +53,7 @@ func BenchmarkRates(b *testing.B) {
 		}
 		return r.Settle(ctx, 0)
 	}
+
 	for _, n := range []int{1, 64} {
 		b.Run(fmt.Sprintf("%d/redis_rate", n), func(b *testing.B) { letThrough(b, n, allow) })
 		b.Run(fmt.Sprintf("%d/quota reserve", n), func(b *testing.B) { letThrough(b, n, reserve) })
@@ -76,6 +78,7 @@ func letThrough(b *testing.B, n int, one func(context.Context, *[]*quota.Reserva
 		})
 	}
 	all.Wait()
+
 	b.StopTimer()
 	for _, reservations := range made {
 		for _, r := range reservations {

@@ -68,6 +68,7 @@ func (s *service) newGuard(opts ...quota.Option) *middleware.Guard {
 			return price, ok
 		}))...)
 	require.NoError(s.t, err)
+
 	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: keyfuncs.Header("X-Chat")},
 		middleware.WithQuota(s.budget), middleware.WithObserver(s.seen.Observe))
 	require.NoError(s.t, err)
@@ -108,6 +109,7 @@ func TestBalanceEqualsTheBill(t *testing.T) {
 			assert.Equal(t, calls, s.provider.calls.Swap(0), name)
 			assert.Equal(t, s.provider.bill.Load(), s.used(), name)
 		}
+
 		var detached context.Context
 		for name, tt := range map[string]struct {
 			calls int64
@@ -156,6 +158,7 @@ func TestStoppedCallIsChargedNearTheBillOrWarns(t *testing.T) {
 	eachSDK(t, 1e9, func(t *testing.T, s *service) {
 		const stopAfter = 60
 		s.provider.stopAfter.Store(stopAfter)
+
 		for _, tt := range []struct {
 			prompt, problem string
 			except          []string // the SDKs for which the problem does not exist
@@ -180,6 +183,7 @@ func TestStoppedCallIsChargedNearTheBillOrWarns(t *testing.T) {
 					}
 				}})
 			}, ledger)
+
 			usedBefore, problemsBefore := s.used(), s.seen.Problems()
 			var client sync.WaitGroup
 			client.Go(func() { sendMessage(pod, "1") })
@@ -188,8 +192,10 @@ func TestStoppedCallIsChargedNearTheBillOrWarns(t *testing.T) {
 			case <-time.After(time.Minute):
 				require.Fail(t, "the tokens did not arrive")
 			}
+
 			require.Contains(t, sendMessage(pod, "1", sitetest.Path("/stop")).Text, "true")
 			client.Wait()
+
 			bill, discount, used := s.provider.bill.Swap(0), s.provider.discount.Swap(0), s.used()-usedBefore
 			problem := strings.TrimSpace(strings.TrimPrefix(s.seen.Problems(), problemsBefore))
 			t.Logf("prompt of %d bytes: billed %d, charged %d", len(prompt), bill, used)
@@ -213,6 +219,7 @@ func TestEndlessLoopsEndAtTheLimit(t *testing.T) {
 		e.Prompt, e.Completion = measure(body)
 		return e
 	})
+
 	eachSDK(t, limit, func(t *testing.T, s *service) {
 		loop := func(w http.ResponseWriter, r *http.Request) {
 			q := streamTo(w)
@@ -226,6 +233,7 @@ func TestEndlessLoopsEndAtTheLimit(t *testing.T) {
 			}
 		}
 		pods := []*httptest.Server{s.newPod(loop, exact), s.newPod(loop, exact), s.newPod(loop, exact)}
+
 		var clients sync.WaitGroup
 		for i, pod := range pods {
 			for _, kind := range []string{"plain", "streamed"} {
@@ -236,9 +244,11 @@ func TestEndlessLoopsEndAtTheLimit(t *testing.T) {
 			}
 		}
 		clients.Wait()
+
 		for _, chat := range []string{"streamed", "plain"} {
 			assert.Contains(t, sendMessage(pods[0], chat).Text, `"code":"insufficient_quota"`)
 		}
+
 		assert.Equal(t, s.provider.bill.Load(), s.used())
 		assert.LessOrEqual(t, s.used(), int64(limit))
 		assert.Greater(t, s.used(), int64(limit*9/10))
@@ -264,6 +274,7 @@ func TestGinClientGetsTheDenial(t *testing.T) {
 				assert.ErrorContains(t, err, "insufficient_quota")
 				fail(c, err)
 			})
+
 			start := time.Now()
 			a := sendMessage(sitetest.Serve(t, router, false), name, sitetest.Set("Idempotency-Key", "1"))
 			assert.Less(t, time.Since(start), 3*time.Second, "%s: the SDK must not back off", name)
@@ -271,6 +282,7 @@ func TestGinClientGetsTheDenial(t *testing.T) {
 			assert.Contains(t, a.Text, `"code":"insufficient_quota"`, name)
 			assert.NotContains(t, a.Text, "secret", name)
 		}
+
 		assert.Equal(t, s.provider.bill.Load(), s.used())
 	})
 }
@@ -287,6 +299,7 @@ func TestSharedAnswersCostNothing(t *testing.T) {
 			assert.NoError(t, s.ask(r.Context(), q))
 		}
 		first, second := s.newPod(handler), s.newPod(handler)
+
 		// open returns when the response has started.
 		open := func(pod *httptest.Server, method, path string, change sitetest.Change) *http.Response {
 			r, err := http.NewRequestWithContext(t.Context(), method, pod.URL+path, nil)
@@ -297,14 +310,17 @@ func TestSharedAnswersCostNothing(t *testing.T) {
 			require.NoError(t, err)
 			return response
 		}
+
 		leader, joined := open(first, http.MethodPost, "/", message), open(second, http.MethodPost, "/", message)
 		resumed := open(second, http.MethodGet, "/stream", func(*http.Request) {})
+
 		release()
 		want := sitetest.Read(leader, nil).Text
 		require.Equal(t, 101, strings.Count(want, "data:"))
 		for _, response := range []*http.Response{joined, resumed, open(second, http.MethodPost, "/", message)} {
 			assert.Equal(t, 101, strings.Count(sitetest.Read(response, nil).Text, "data:"))
 		}
+
 		assert.EqualValues(t, 1, s.provider.calls.Load())
 		assert.Equal(t, s.provider.bill.Load(), s.used())
 		assert.Len(t, guardtest.Of[lock.Reserved](&s.seen), 1)

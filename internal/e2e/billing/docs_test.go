@@ -38,6 +38,7 @@ func TestTransportAsMiddlewareOfAnthropicsSDK(t *testing.T) {
 		}
 		assert.NoError(t, stream.Err())
 	})
+
 	require.Equal(t, http.StatusOK, sendMessage(pod, "1").StatusCode)
 	assert.Positive(t, s.used())
 	assert.Equal(t, s.provider.bill.Load(), s.used())

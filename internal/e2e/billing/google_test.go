@@ -23,6 +23,7 @@ func TestOtherRoutesOfGooglesSDK(t *testing.T) {
 		_, err := ai.Models.EmbedContent(ctx, "large", tenTokens, nil)
 		return err
 	}
+
 	for name, tt := range map[string]struct {
 		backend  genai.Backend
 		call     func(context.Context, *genai.Client) error
@@ -51,6 +52,7 @@ func TestOtherRoutesOfGooglesSDK(t *testing.T) {
 			ai := newGoogleClient(t, tt.backend, server.URL, &http.Client{Transport: quota.Transport(server.Client().Transport)})
 			pod := s.newPod(func(_ http.ResponseWriter, r *http.Request) { assert.NoError(t, tt.call(r.Context(), ai)) },
 				quota.WithModel(func(*http.Request) string { return "small" }))
+
 			require.Equal(t, http.StatusOK, sendMessage(pod, "1").StatusCode)
 			assert.Equal(t, tt.micros, s.used())
 		})

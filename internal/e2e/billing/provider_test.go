@@ -65,6 +65,7 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if hold := p.hold.Load(); hold != nil {
 		<-*hold
 	}
+
 	a := answer{model: gjson.GetBytes(body, "model").String(), withUsage: gjson.GetBytes(body, "stream_options.include_usage").Bool()}
 	a.prompt, a.output = measure(body)
 	format, streamed := a.openAI, gjson.GetBytes(body, "stream").Bool()
@@ -80,6 +81,7 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case "/v1/interactions":
 		format = a.interactions
 	}
+
 	stop := p.stopAfter.Load()
 	if stop > 0 {
 		a.output = stop
@@ -96,6 +98,7 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, whole)
 		return
 	}
+
 	w.Header().Set("Content-Type", "text/event-stream")
 	fmt.Fprint(w, start)
 	for _, text := range tokens {
@@ -106,6 +109,7 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		<-r.Context().Done()
 		return
 	}
+
 	for event := range strings.SplitAfterSeq(end, "\n\n") { // An SDK can close the stream before the usage.
 		fmt.Fprint(w, event)
 		w.(http.Flusher).Flush()

@@ -63,6 +63,7 @@ var sdks = map[string]func(t *testing.T, url string, client *http.Client) askFun
 				_, err := ai.Chat.Completions.New(ctx, params)
 				return withCode(err)
 			}
+
 			stream := ai.Chat.Completions.NewStreaming(ctx, params)
 			defer stream.Close()
 			for stream.Next() {
@@ -87,6 +88,7 @@ var sdks = map[string]func(t *testing.T, url string, client *http.Client) askFun
 				_, err := ai.Responses.New(ctx, params)
 				return withCode(err)
 			}
+
 			stream := ai.Responses.NewStreaming(ctx, params)
 			defer stream.Close()
 			for stream.Next() && stream.Current().Type != "response.output_text.done" {
@@ -107,10 +109,12 @@ var sdks = map[string]func(t *testing.T, url string, client *http.Client) askFun
 			if strings.HasPrefix(q.prompt, storedPrefix) {
 				params.PreviousInteractionID = new("i0")
 			}
+
 			result, err := ai.Interactions.Create(ctx, operations.CreateInteractionRequest{Body: operations.NewCreateInteractionRequestBody(params)})
 			if err != nil || q.onToken == nil {
 				return err
 			}
+
 			stream := result.InteractionSSEStreamEvent
 			defer stream.Close()
 			for stream.Next() {
@@ -133,6 +137,7 @@ var sdks = map[string]func(t *testing.T, url string, client *http.Client) askFun
 				_, err := ai.Messages.New(ctx, params)
 				return err
 			}
+
 			stream := ai.Messages.NewStreaming(ctx, params)
 			defer stream.Close()
 			for stream.Next() {
@@ -151,6 +156,7 @@ var sdks = map[string]func(t *testing.T, url string, client *http.Client) askFun
 				_, err := ai.Models.GenerateContent(ctx, q.model, genai.Text(q.prompt), config)
 				return err
 			}
+
 			for chunk, err := range ai.Models.GenerateContentStream(ctx, q.model, genai.Text(q.prompt), config) {
 				if err != nil {
 					return err

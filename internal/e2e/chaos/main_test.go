@@ -49,6 +49,7 @@ func TestDefectsAreFound(t *testing.T) {
 		"slots": "slots", "slot-ttl": "recovery", "outcome": "outcomes", "transport": "budgets", "shard": "shards",
 	}
 	arguments := map[string][]string{"outcome": {"-fault", "long outage"}, "shard": {"-backend", "cluster", "-fault", "kill a master"}}
+
 	for _, defect := range testkit.Size(defects[:1], defects) {
 		t.Run(defect, func(t *testing.T) {
 			status, verdict := chaos(t, append(arguments[defect], "-break", defect, "-d", testkit.Size("5s", "20s"))...)

@@ -77,11 +77,13 @@ func TestBrowserFetchWithAllFeaturesBehindGzip(t *testing.T) {
 	url, events := serveAllFeatures(t, format, stopEvent)
 	b := openTab(t)
 	b.do(chromedp.Navigate(url))
+
 	read := func(action string) []string {
 		b.until(fmt.Sprintf(`(read(%q, %q).then((text) => { document.body.textContent = text; document.title = %[1]q }), true)`, action, format.Request))
 		b.until(fmt.Sprintf(`document.title === %q`, action))
 		return b.texts("body")
 	}
+
 	assert.Equal(t, []string{format.Head + format.Tail(format.Request)}, read("proceed"))
 	assert.Equal(t, []string{format.Head + stopEvent + "TypeError"}, read("stop"))
 	requireOneWholeAndOneStoppedRun(t, format, events)
@@ -95,6 +97,7 @@ func requireOneWholeAndOneStoppedRun(t *testing.T, format *fakemodel.Format, eve
 		charges = append(charges, e.Tokens)
 	}
 	require.Equal(t, []int64{format.Tokens, format.HeadTokens}, charges)
+
 	warnings := guardtest.Of[lock.Degraded](events)
 	if format == fakemodel.Vercel { // This format has no usage.
 		require.Len(t, warnings, 1)
@@ -125,12 +128,14 @@ func serveAllFeatures(t *testing.T, format *fakemodel.Format, stopEvent string) 
 	router.Use(gin.RecoveryWithWriter(nil), gzip.Gzip(gzip.BestSpeed, gzip.WithCustomShouldCompressFn(func(c *gin.Context) bool {
 		return assert.Contains(t, c.GetHeader("Accept-Encoding"), "gzip")
 	})))
+
 	router.GET("/", func(c *gin.Context) { c.Data(http.StatusOK, "text/html", []byte("<script>"+browserScript+"</script>")) })
 	router.POST("/proceed", func(*gin.Context) { proceed <- struct{}{} })
 	router.POST("/stop", func(c *gin.Context) {
 		_, err := guard.Interrupt(c.Request.Context(), "alice")
 		assert.NoError(t, err)
 	})
+
 	router.GET("/api/*path", ginlock.Resume(guard))
 	router.POST("/api/*path", ginlock.Wrap(guard), func(c *gin.Context) {
 		request, _ := io.ReadAll(c.Request.Body)
@@ -146,6 +151,7 @@ func serveAllFeatures(t *testing.T, format *fakemodel.Format, stopEvent string) 
 		case <-t.Context().Done():
 		}
 	})
+
 	return serveTest(t, router), events
 }
 
@@ -189,6 +195,7 @@ func TestBrowserClientPackageInstalls(t *testing.T) {
 	if _, err := os.Stat(tsc); err != nil {
 		testkit.Missing(t, "the npm packages are not installed: run npm ci in browser/_tools")
 	}
+
 	dir := t.TempDir()
 	require.NoError(t, os.CopyFS(dir, os.DirFS("internal/e2e/chatserver/testdata/consumer")))
 	run := func(program string, args ...string) string {
@@ -198,12 +205,14 @@ func TestBrowserClientPackageInstalls(t *testing.T) {
 		require.NoError(t, err, "%s", out)
 		return strings.TrimSpace(string(out))
 	}
+
 	run("go", "mod", "init", "consumer")
 	run("go", "mod", "edit", "-require=github.com/reqlock/reqlock@v0.0.0", "-replace=github.com/reqlock/reqlock="+clone)
 	run("sh", "-ec", readmeBlock(t, "sh", "npm install"))
 	for _, name := range []string{"package.json", "package-lock.json"} {
 		assert.Regexp(t, `"reqlock": "file:reqlock-[\d.]+\.tgz"`, run("cat", name), "%s depends on this machine", name)
 	}
+
 	run("npm", "ci")
 	run(tsc, "--strict", "--module", "nodenext", "--target", "es2022", "main.ts")
 	assert.Equal(t, "false", run("node", "main.js"))
@@ -253,11 +262,13 @@ func TestAIResumesOnAnotherPod(t *testing.T) {
 		case <-t.Context().Done():
 			return
 		}
+
 		events.Send(json.RawMessage(`{"type":"text-delta","id":"t","delta":" morning"}`))
 		events.Send(json.RawMessage(`{"type":"text-end","id":"t"}`))
 		events.Send(json.RawMessage(`{"type":"finish"}`))
 		events.Done()
 	})
+
 	srv := redistest.Start(t)
 	serve := func() (api string) {
 		locks := sitetest.OpenLocks(t, srv)
@@ -286,9 +297,11 @@ func TestAIRetriesAStoppedRequestByDefault(t *testing.T) {
 		receive(t, runs)
 		require.NoError(t, sitetest.Post(http.DefaultClient, p.url+"/v1/sessions/default/stop").Err)
 	}
+
 	script := startNode(t, "stop.js", p.url)
 	stopNextRun()
 	script.WaitFor("not retried")
+
 	stopNextRun()
 	receive(t, runs) // the retry
 }

@@ -39,11 +39,13 @@ var releasesWithClient = map[string]string{
 func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 	client, err := filepath.Abs("browser/reqlock.js")
 	require.NoError(t, err)
+
 	t.Run("current pods", func(t *testing.T) {
 		parallel(t)
 		sim := simulation{ClientFile: client, Users: testkit.Size(48, 1000), FaultKinds: allFaults, HangAfter: 60_000}
 		assert.Empty(t, sim.run(t, currentPods(t)))
 	})
+
 	for version, commit := range releasesWithClient {
 		if !releasetest.InTier(commit) {
 			continue
@@ -81,6 +83,7 @@ func TestReleasedProgramsMatchTheirClients(t *testing.T) {
 		out, _ := cmd.CombinedOutput() // The programs of other releases can fail.
 		return string(out)
 	}
+
 	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.4.0$`, report("0.4.0"))
 	newer := report("0.5.0")
 	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.5.0$`, newer)

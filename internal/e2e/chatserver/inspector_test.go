@@ -69,6 +69,7 @@ func TestInspectorFitsAPhone(t *testing.T) {
 		b.do(chromedp.EmulateViewport(width, 800), chromedp.Navigate(server.URL), chromedp.Click(chromedp.CSS("summary")))
 		b.screenshot(fmt.Sprintf("inspector-%d.png", width))
 		require.Len(t, b.texts(".key"), 2)
+
 		hidden, err := chromedp.Run(b.ctx, chromedp.Evaluate[[]string](`
 			[...document.querySelectorAll("tbody th, td, td > form > button, summary, details[open] button, input[type=search]")].filter((e) => {
 				const box = e.getBoundingClientRect();

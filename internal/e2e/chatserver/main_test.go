@@ -80,6 +80,7 @@ func serveParts(t *testing.T, demo *page.Page, model demomodel.Model, limits ...
 	user := keyfuncs.Header(chatapi.UserHeader)
 	budget := quota.New(nil, user, func(*http.Request) []quota.Limit { return limits })
 	guard := httplock.New(memlock.New(), user, middleware.WithQuota(budget), middleware.WithJoin(join.New(nil)), middleware.WithDeny(middleware.OpenAIErrors))
+
 	mux := http.NewServeMux()
 	mux.Handle("/", demo)
 	mux.HandleFunc("/v1/models", model.Models)
@@ -100,6 +101,7 @@ func startManualModel(t *testing.T) (url string, runs <-chan chan<- string) {
 			demomodel.Model{}.Models(w, r)
 			return
 		}
+
 		body, _ := io.ReadAll(r.Body)
 		tokens := make(chan string, 8)
 		started <- tokens
@@ -107,6 +109,7 @@ func startManualModel(t *testing.T) (url string, runs <-chan chan<- string) {
 			<-r.Context().Done()
 			return
 		}
+
 		events := chatapi.StartStream(w)
 		for {
 			select {

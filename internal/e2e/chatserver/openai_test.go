@@ -55,6 +55,7 @@ func (s *sdk) ask(t *testing.T, params openai.ChatCompletionNewParams, stream bo
 	if !stream {
 		return s.Chat.Completions.New(ctx, params, opts...)
 	}
+
 	chunks := s.Chat.Completions.NewStreaming(ctx, params, opts...)
 	defer chunks.Close()
 	var answer openai.ChatCompletionAccumulator
@@ -95,6 +96,7 @@ func TestSDKReadsAnswersUsageAndErrors(t *testing.T) {
 	direct := startPod(t, "-model-delay", "0", "-tokens-per-month", "1000000")
 	relay := startPod(t, "-upstream", direct.url+"/v1", "-api-key", "sk-test", "-tokens-per-month", "1000000")
 	resumable := startPod(t, "-upstream", direct.url+"/v1", "-tokens-per-month", "1000000", "-resume")
+
 	for name, p := range map[string]*pod{"direct": direct, "relayed": relay, "resumable": resumable} {
 		t.Run(name, func(t *testing.T) {
 			client := newOpenAI(p)
@@ -103,12 +105,14 @@ func TestSDKReadsAnswersUsageAndErrors(t *testing.T) {
 				if tt.stream && tt.usage {
 					params.StreamOptions.IncludeUsage = openai.Bool(true)
 				}
+
 				before := client.remainingTokens(t)
 				answer, err := client.ask(t, params, tt.stream)
 				require.NoError(t, err)
 				require.Len(t, answer.Choices, 1)
 				assert.Contains(t, answer.Choices[0].Message.Content, "Hello alice, you said: “good morning”.")
 				assert.Equal(t, "stop", answer.Choices[0].FinishReason)
+
 				charged := before - client.remainingTokens(t)
 				assert.Positive(t, charged)
 				if tt.usage {
@@ -146,14 +150,17 @@ func TestSDKRetryJoinsTheRunningAnswer(t *testing.T) {
 		t.Cleanup(func() { _ = resp.Body.Close() })
 		return nil, syscall.ECONNRESET
 	})
+
 	stream := client.Chat.Completions.NewStreaming(t.Context(), goodMorning, loseFirstResponse)
 	defer stream.Close()
 	tokens := receive(t, runs)
+
 	for _, token := range []string{"good", " morning", " to", " you"} {
 		tokens <- token
 		require.True(t, stream.Next(), stream.Err())
 		require.Equal(t, token, stream.Current().Choices[0].Delta.Content)
 	}
+
 	close(tokens)
 	require.True(t, stream.Next())
 	require.False(t, stream.Next())
@@ -219,8 +226,10 @@ func TestSDKDoesNotRetryIdempotencyErrors(t *testing.T) {
 		_, err := client.ask(t, goodMorning, stream, option.WithHeader("Idempotency-Key", key))
 		return err
 	}
+
 	require.ErrorContains(t, ask(true, "k"), "cut_off")
 	p.WaitFor("status=200") // The first request has ended, so the next one cannot join it.
+
 	client.requireFinal(t, ask(true, "k"), 409, "conflict_error", "cut_short")
 	client.requireFinal(t, ask(false, "k"), 422, "invalid_request_error", "reused")
 	client.requireFinal(t, ask(true, "a key"), 400, "invalid_request_error", "bad_idempotency_key")
@@ -245,6 +254,7 @@ func TestSDKDoesNotRetryAnExhaustedQuota(t *testing.T) {
 			_, err := client.ask(t, goodMorning, false)
 			require.NoError(t, err)
 		}
+
 		for _, stream := range []bool{false, true} {
 			_, err := client.ask(t, params, stream)
 			assert.Contains(t, client.requireFinal(t, err, 429, tt.code, tt.code).Message, tt.message)

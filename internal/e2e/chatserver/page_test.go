@@ -85,6 +85,7 @@ func TestPageSaysThatAnAnswerWasCut(t *testing.T) {
 
 	b.say("hello")
 	b.until(`document.querySelector(".assistant p")?.textContent === "Hi"`)
+
 	b.load(p) // The resumed stream does not repeat the finish_reason.
 	close(end)
 	b.until(`!document.querySelector("#send").disabled`)
@@ -126,9 +127,11 @@ func TestPageAnswersADoubleClickOnce(t *testing.T) {
 	b.until(`(document.querySelector("#text").value = "hello", true)`)
 	at, err := chromedp.Run(b.ctx, chromedp.Evaluate[[2]float64](`(({ x, y }) => [x + 20, y + 20])(document.querySelector("#send").getBoundingClientRect())`))
 	require.NoError(t, err)
+
 	b.do(chromedp.MouseClickXY(at[0], at[1]))
 	tokens := receive(t, s.runs)
 	b.do(chromedp.MouseClickXY(at[0], at[1], chromedp.ClickCount(2)))
+
 	tokens <- "whole"
 	close(tokens)
 	b.until(`document.querySelector(".assistant small").textContent.startsWith("leader: waited")`)
@@ -158,6 +161,7 @@ func TestPageTwoTabs(t *testing.T) {
 	)
 	const shared = "2 answers from 1 model call: 1 call saved."
 	waiting, rejecting := startPod(t, "-wait", "1m"), startPod(t, "-wait", "0")
+
 	tests := []struct {
 		name         string
 		pod          *pod
@@ -172,15 +176,18 @@ func TestPageTwoTabs(t *testing.T) {
 		{"one message, twice", waiting, "twice", bothRun, bothDone, []string{"joined", "leader"}, shared},
 		{"one message, twice, without waiting", rejecting, "twice", bothRun, bothDone, []string{"joined", "leader"}, shared},
 	}
+
 	tab := openPage(t, waiting)
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			b := &browser{t, tab.ctx}
 			b.load(tt.pod)
+
 			during := b.seen(tt.during)
 			b.do(chromedp.Click(chromedp.CSS("[data-race=" + tt.button + "]")))
 			b.until(during)
 			b.until(tt.then)
+
 			for _, status := range b.texts(".tab[data-state=refused] .status") {
 				assert.Regexp(t, `^Rejected \(429\): this session is still busy with another message\. Try again in \d+ s\.$`, status)
 			}
@@ -231,8 +238,10 @@ func TestPageReplays(t *testing.T) {
 		b.do(chromedp.Click(chromedp.CSS("[data-race=twice]")))
 		b.until(`document.querySelector("#sum").textContent === "` + sum + `" && !document.querySelector("[data-race]").ariaDisabled`)
 	}
+
 	race("2 answers from 1 model call: 1 call saved.")
 	first := b.texts(".tab .answer")
+
 	race("2 answers from 0 model calls: 2 calls saved.")
 	assert.Equal(t, first, b.texts(".tab .answer"))
 	assert.Len(t, b.texts(".tab .bar .joined"), 2)
@@ -306,6 +315,7 @@ func TestPageShowsQuotaErrors(t *testing.T) {
 		{quota.Requests(2, quota.PerMonth(nil)), 2, `^Rejected \(429\): the limit is reached: 2 requests per month\.$`},
 		{quota.Tokens(1, quota.PerMonth(nil)), 0, `^Rejected \(429\): the request exceeds the limit: 1 token per month; it needs up to \d+ tokens\.$`},
 	}
+
 	b := openPage(t, startPod(t))
 	for _, tt := range tests {
 		b.load(serveParts(t, &page.Page{}, demomodel.Model{}, tt.limit))
@@ -314,6 +324,7 @@ func TestPageShowsQuotaErrors(t *testing.T) {
 			b.say("hello there")
 			b.until(ready + ` && document.querySelector(".entry:last-child small").textContent.startsWith("leader: waited")`)
 		}
+
 		b.say("and once more")
 		b.until(ready + ` && document.querySelectorAll(".assistant.failed").length === 1`)
 		assert.Regexp(t, tt.want, b.texts(".assistant.failed small")[0])

@@ -38,6 +38,7 @@ func startService(t *testing.T, args ...string) *service {
 		pods[i], err = url.Parse(startPod(t, args...).url)
 		require.NoError(t, err)
 	}
+
 	s := &service{runs: runs}
 	s.proxy = httptest.NewServer(&httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) { r.SetURL(pods[s.moves.Load()%2]) }})
 	t.Cleanup(func() {
@@ -135,8 +136,10 @@ func TestPageStopsAnAnswerThatHasNotBegun(t *testing.T) {
 		close(cancelled)
 	})
 	b := openPage(t, startPod(t, "-upstream", serveTest(t, mux)))
+
 	b.say("hello")
 	receive(t, called)
+
 	b.do(chromedp.Click(chromedp.CSS("#stop")))
 	b.untilAnswer("", "stopped")
 	receive(t, cancelled)
@@ -146,6 +149,7 @@ func TestEventSourceResumesAndStops(t *testing.T) {
 	parallel(t)
 	s := startService(t, "-resume")
 	b := openPage(t, s.pod)
+
 	b.until(`(fetch("/v1/chat/completions", { method: "POST", body: '{"user":"carol","stream":true}' }).then((response) => {
 		response.body.cancel();
 		window.source = new EventSource("/v1/sessions/default/stream?user=carol");

@@ -44,6 +44,7 @@ func TestEachMessageLeavesOneRow(t *testing.T) {
 				})
 			}
 		}
+
 		for range 1 + random.IntN(waveSize/4) {
 			<-acknowledged
 		}
@@ -55,6 +56,7 @@ func TestEachMessageLeavesOneRow(t *testing.T) {
 			time.Sleep(ttl + time.Duration(random.Int64N(int64(3*ttl))))
 			consumer.Resume()
 		}
+
 		queue.Wait()
 		require.False(t, t.Failed(), "wave %d", wave)
 	}
@@ -66,6 +68,7 @@ func TestEachMessageLeavesOneRow(t *testing.T) {
 	for message, row := range rows {
 		require.Equal(t, [deliveries]string{row, row, row}, results[message], "results of message %d", message)
 	}
+
 	for _, consumer := range consumers {
 		stale += strings.Count(consumer.Output(), "once: Save:")
 	}

@@ -51,6 +51,7 @@ func (chat *oldChat) answer(c *gin.Context) {
 	c.Status(http.StatusOK)
 	_, _ = io.WriteString(c.Writer, `data: {"text":"Hello"}`+"\n\n")
 	c.Writer.Flush()
+
 	select {
 	case <-chat.finish:
 		_, _ = io.WriteString(c.Writer, `data: {"text":", Ann"}`+"\n\n")
@@ -116,6 +117,7 @@ func TestOldPageReadsThePresetOnlyWithoutEventIDs(t *testing.T) {
 				router.POST("/chats/:chat/messages", ginlock.Wrap(guard), answer)
 				return nil
 			})
+
 			close(chat.finish)
 			chat.click("#send")
 			assert.Equal(t, []string{tt.want}, chat.awaitAnswers(1, "done"))

@@ -37,6 +37,7 @@ func TestConnectClientGetsTheReasonOfADenial(t *testing.T) {
 				_, err := client.CallUnary(t.Context(), request)
 				return err
 			}
+
 			assert.NoError(t, callAs("ann"))
 			assert.EqualError(t, callAs("bob"), "resource_exhausted: busy")
 			assert.EqualError(t, callAs(""), "invalid_argument: no_key")

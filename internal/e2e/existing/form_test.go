@@ -41,11 +41,13 @@ func TestDoubleClickOnAFormOrdersOnce(t *testing.T) {
 				synctest.Wait()
 				cancel()
 				synctest.Wait()
+
 				for _, action := range []string{"second click", "later click"} {
 					got := submit(t.Context(), "form_id=a&item=tea")
 					assert.Equal(t, http.StatusSeeOther, got.Code, "%s: %s", action, got.Body)
 					assert.Equal(t, "/orders/1/tea", got.Header().Get("Location"), action)
 				}
+
 				assert.Equal(t, http.StatusUnprocessableEntity, submit(t.Context(), "form_id=a&item=cake").Code)
 				assert.Equal(t, http.StatusBadRequest, submit(t.Context(), "item=tea").Code)
 				assert.Equal(t, "/orders/2/tea", submit(t.Context(), "form_id=b&item=tea").Header().Get("Location"))

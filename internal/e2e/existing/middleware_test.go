@@ -195,6 +195,7 @@ func (s service) handler(guard *middleware.Guard, seen *observation) http.Handle
 	for _, name := range s.After {
 		chain = append(chain, ginMiddleware[name]())
 	}
+
 	router.POST("/pay", append(chain, func(c *gin.Context) {
 		for _, name := range s.Steps {
 			steps[name](c)
@@ -220,6 +221,7 @@ func (s service) handler(guard *middleware.Guard, seen *observation) http.Handle
 			seen.HTTP = fmt.Sprintln(r.PostForm, r.Header)
 		})
 	}
+
 	if s.Mount == "guard, scs, gin" {
 		return guarded(manager.LoadAndSave(router))
 	}

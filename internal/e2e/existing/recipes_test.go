@@ -54,6 +54,7 @@ func startPods(t *testing.T, addRoutes func(*gin.Engine, lock.Locker) error) fun
 		require.NoError(t, addRoutes(router, sitetest.OpenLocks(t, redis)))
 		pods = append(pods, sitetest.Serve(t, router, false))
 	}
+
 	return func(pod int, path string, changes ...sitetest.Change) sitetest.Answer {
 		behindBalancer := func(r *http.Request) { r.Host = "shop.example" }
 		server := pods[pod%len(pods)]
@@ -85,6 +86,7 @@ func TestAnonymousRequestStillGets401(t *testing.T) {
 		})
 		return nil
 	})
+
 	assert.Equal(t, http.StatusUnauthorized, post(0, "/checkout", sitetest.Set("X-User", "")).StatusCode)
 	assert.Equal(t, "user:ann", post(0, "/checkout", sitetest.Set("X-User", "ann")).Text)
 }
@@ -96,6 +98,7 @@ func TestBookingHoldsTheUserAndTheDesk(t *testing.T) {
 		book := func(name, desk string) int {
 			return postInMemory(router, "/desks/"+desk+"/bookings", sitetest.Set("X-User", name)).Code
 		}
+
 		go book("ann", "1")
 		synctest.Wait()
 		assert.Equal(t, http.StatusTooManyRequests, book("bob", "1"))
@@ -111,6 +114,7 @@ func TestPaymentsToOneShopRunConcurrently(t *testing.T) {
 			time.Sleep(time.Second)
 			c.Status(http.StatusCreated)
 		}, nil))
+
 		var all sync.WaitGroup
 		for i := range 100 {
 			all.Go(func() {
@@ -137,10 +141,12 @@ func TestOppositeTransfersAreAllServed(t *testing.T) {
 			c.Status(http.StatusCreated)
 		})
 	})
+
 	transfer := func(i int, from, to string) sitetest.Answer {
 		return post(i/2, "/transfers", jsonBody, sitetest.Set("X-User", from), sitetest.Set("Idempotency-Key", fmt.Sprint(i)),
 			sitetest.Body(fmt.Sprintf(`{"to":%q}`, to)))
 	}
+
 	var all sync.WaitGroup
 	for i := range 41 {
 		all.Go(func() {
@@ -151,6 +157,7 @@ func TestOppositeTransfersAreAllServed(t *testing.T) {
 		})
 	}
 	all.Wait()
+
 	assert.Equal(t, "true", transfer(0, "ann", "bob").Header.Get(replay.ReplayedHeader))
 	assert.Equal(t, http.StatusUnprocessableEntity, transfer(0, "ann", "eve").StatusCode)
 	assert.Equal(t, []int64{-1, 1}, []int64{balances["ann"].Load(), balances["bob"].Load()})
@@ -190,6 +197,7 @@ func TestRepeatAfterTheClientsTimeoutDebitsOnce(t *testing.T) {
 			defer giveUp()
 			firstEnded := make(chan struct{})
 			noteEnd := sync.OnceFunc(func() { close(firstEnded) })
+
 			post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
 				router.Use(func(c *gin.Context) {
 					defer noteEnd()
@@ -205,8 +213,10 @@ func TestRepeatAfterTheClientsTimeoutDebitsOnce(t *testing.T) {
 					respond(c, fmt.Sprint("debit ", debit))
 				})
 			})
+
 			require.ErrorIs(t, post(0, "/withdrawals", sitetest.Body("5"), sitetest.Context(patience)).Err, context.Canceled)
 			<-firstEnded
+
 			repeated := post(1, "/withdrawals", sitetest.Body("5"))
 			require.EqualValues(t, 1, debits.Load())
 			assert.Contains(t, repeated.Text, "debit 1")
@@ -232,10 +242,12 @@ func TestErrorWithStatus200IsNotReplayed(t *testing.T) {
 		})
 		return err
 	})
+
 	key := sitetest.Set("Idempotency-Key", "k")
 	for pod, code := range []string{"try_again", "ok", "ok"} {
 		assert.JSONEq(t, fmt.Sprintf(`{"code":%q}`, code), post(pod, "/", key).Text)
 	}
+
 	denied := post(0, "/", key, sitetest.Body("other"))
 	assert.Equal(t, http.StatusOK, denied.StatusCode)
 	assert.Contains(t, denied.Text, `"code":"reused"`)
@@ -257,6 +269,7 @@ func TestGatewayChargesWithoutALock(t *testing.T) {
 		case <-r.Context().Done():
 		}
 	}), false)
+
 	upstream, err := url.Parse(model.URL)
 	require.NoError(t, err)
 	limits := func(*http.Request) []quota.Limit {
@@ -267,6 +280,7 @@ func TestGatewayChargesWithoutALock(t *testing.T) {
 	mux := http.NewServeMux()
 	addGateway(mux, upstream, user, budget)
 	gateway := sitetest.Serve(t, mux, false)
+
 	start := func(query string) *http.Response {
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, gateway.URL+"/v1/chat/completions?"+query, nil)
 		require.NoError(t, err)
@@ -281,10 +295,12 @@ func TestGatewayChargesWithoutALock(t *testing.T) {
 	// One user runs two different calls concurrently, and a duplicate shares the first.
 	running := []*http.Response{start("a"), start("b"), start("a")}
 	assert.Equal(t, "joined", running[2].Header.Get(middleware.RoleHeader))
+
 	close(finish)
 	for _, response := range running {
 		assert.Contains(t, sitetest.Read(response, nil).Text, fakemodel.LastText)
 	}
+
 	assert.Equal(t, http.StatusTooManyRequests, sitetest.Read(start("c"), nil).StatusCode)
 	assert.EqualValues(t, 2, calls.Load())
 }

@@ -144,6 +144,7 @@ func gorillaService(t *testing.T, load func(sessions.Store, sessionHandler) http
 			next.ServeHTTP(w, r)
 		}
 	}
+
 	guard := httplock.New(memlock.New(), user)
 	routes := http.NewServeMux()
 	routes.Handle("/edit", authenticate(guard(load(store, func(w http.ResponseWriter, r *http.Request, session *sessions.Session) {

@@ -47,6 +47,7 @@ func newModule(t *testing.T, modules, sources []string) (dir string) {
 	goMod := fmt.Sprintf("module shop\ngo 1.25.0\nrequire (\n%s\n)\nrequire %[2]s v0.0.0\nreplace %[2]s => %q\n",
 		strings.Join(modules, "\n"), "github.com/reqlock/reqlock", checkout)
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "go.mod"), []byte(goMod), 0o600))
+
 	for _, source := range sources {
 		text, err := os.ReadFile(source)
 		require.NoError(t, err)

@@ -24,6 +24,7 @@ func BenchmarkStreamCost(b *testing.B) {
 			guarded := startPod(b, "-model", model)
 			base, baseRoute := startBase(b, model)
 			guarded.history, base.history = history, history
+
 			figures := map[string][]float64{"base-live-KiB": {base.liveKiB(baseRoute)}, "live-KiB": {guarded.liveKiB("sdk/all/")}}
 			for b.Loop() {
 				for unit, value := range base.work(baseRoute) {
@@ -33,6 +34,7 @@ func BenchmarkStreamCost(b *testing.B) {
 					figures[unit] = append(figures[unit], value)
 				}
 			}
+
 			guarded.requireNoWarning()
 			for unit, values := range figures {
 				slices.Sort(values)

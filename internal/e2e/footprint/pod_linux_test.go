@@ -78,6 +78,7 @@ func (p *pod) chat(path string, tokens int, pause time.Duration) error {
 	if resp.StatusCode == http.StatusServiceUnavailable {
 		return fmt.Errorf("%s: %w\n%.1000s", path, errUnavailable, p.Output())
 	}
+
 	got, lines := 0, bufio.NewScanner(resp.Body)
 	for lines.Scan() {
 		got += bytes.Count(lines.Bytes(), []byte(`"content"`))

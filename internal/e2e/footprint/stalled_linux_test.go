@@ -30,12 +30,14 @@ func BenchmarkStalledClients(b *testing.B) {
 			}
 		})
 	}
+
 	scenario("uploads-200x15MB", func(p *pod) { p.stallUploads(200, 15e6) })
 	scenario("uploads-2000x700KB", func(p *pod) { p.stallUploads(2000, 700e3) })
 	scenario("retries-1000", func(p *pod) {
 		require.NoError(p.b, p.chat("all/long", 100_000, 0))
 		p.stallReaders(1000, func() *http.Request { return p.request("all/long", 100_000, 0) })
 	})
+
 	scenario("resumes-1000", func(p *pod) {
 		require.NoError(p.b, p.chat("all/long", 100_000, 0))
 		r, err := http.NewRequest(http.MethodGet, "http://"+p.addr+"/all/long", nil)
@@ -43,6 +45,7 @@ func BenchmarkStalledClients(b *testing.B) {
 		r.Header.Set("Last-Event-ID", p.firstEventID(p.request("all/long", 100_000, 0)))
 		p.stallReaders(1000, func() *http.Request { return r })
 	})
+
 	scenario("followers-1000", func(p *pod) {
 		const pause = 40 * time.Microsecond // lets the followers arrive before the answer ends
 		leader := make(chan error, 1)
@@ -95,6 +98,7 @@ func (p *pod) stallReaders(n int, request func() *http.Request) {
 		require.NoError(p.b, request().Write(conns[i]))
 		time.Sleep(time.Millisecond)
 	}
+
 	served := 0
 	for _, conn := range conns {
 		resp, err := http.ReadResponse(bufio.NewReader(conn), nil)

@@ -20,6 +20,7 @@ func BenchmarkStreams(b *testing.B) {
 			b.Run(fmt.Sprintf("%s/%dx%d", handler.name, load.streams, load.tokens), func(b *testing.B) {
 				model := startPod(b).addr
 				plain, guarded := startPod(b, "-model", model), startPod(b, "-model", model)
+
 				var ratios []float64
 				for b.Loop() {
 					chats := fmt.Sprint("/", len(ratios), "-")
@@ -27,6 +28,7 @@ func BenchmarkStreams(b *testing.B) {
 					withGuard := guarded.stream(handler.path+"all"+chats, load.streams, load.tokens)
 					ratios = append(ratios, withGuard.Seconds()/baseline.Seconds())
 				}
+
 				guarded.requireNoWarning()
 				slices.Sort(ratios)
 				b.ReportMetric(ratios[len(ratios)/2], "CPU-ratio")
@@ -46,6 +48,7 @@ func BenchmarkOverload(b *testing.B) {
 		b.Run(locker, func(b *testing.B) {
 			for b.Loop() {
 				p := startPod(b, "-model", startPod(b).addr, fmt.Sprint("-redsync=", locker == "redsynclock"))
+
 				results := make([]error, chats)
 				var clients sync.WaitGroup
 				for i := range chats {
@@ -55,6 +58,7 @@ func BenchmarkOverload(b *testing.B) {
 					})
 				}
 				clients.Wait()
+
 				notServed := slices.DeleteFunc(results, func(err error) bool { return err == nil })
 				b.ReportMetric(float64(chats-len(notServed)), "served")
 				failed := slices.DeleteFunc(notServed, func(err error) bool { return errors.Is(err, errUnavailable) })
@@ -97,6 +101,7 @@ func BenchmarkLongAnswer(b *testing.B) {
 		p.requireNoWarning()
 		return (p.cpuTime() - before).Seconds() / float64(answers)
 	}
+
 	for b.Loop() {
 		short, long := cost(10_000, 10), cost(100_000, 2)
 		b.ReportMetric(short, "short-CPU-s")

@@ -37,14 +37,17 @@ func TestChatGuide(t *testing.T) {
 		assert.Regexp(t, `"role":"user".*"text":"one two three four five six[^"]*","role":"assistant"}]$`, bodyOf(t, b.send(t, "ann", "GET /chats/click/messages", "")))
 		assert.Equal(t, "[]", bodyOf(t, b.send(t, "bob", "GET /chats/click/messages", "")))
 	})
+
 	t.Run("a resend of an answered message changes nothing", func(t *testing.T) {
 		const question = `{"id":"1","text":"one"}`
 		bodyOf(t, a.send(t, "ann", "POST /chats/resend/messages", question))
 		bodyOf(t, a.send(t, "ann", "POST /chats/resend/messages", `{"id":"2","text":"two"}`))
 		history := bodyOf(t, a.send(t, "ann", "GET /chats/resend/messages", ""))
+
 		assert.Contains(t, bodyOf(t, b.send(t, "ann", "POST /chats/resend/messages", question)), "stream_gone")
 		assert.Equal(t, history, bodyOf(t, a.send(t, "ann", "GET /chats/resend/messages", "")))
 	})
+
 	t.Run("a Stop does not reach another kind of key", func(t *testing.T) {
 		locks := sitetest.OpenLocks(t, srv)
 		pay := httplock.New(locks, keyfuncs.Join(keyfuncs.Const("ann"), keyfuncs.Const("7")))(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
@@ -54,6 +57,7 @@ func TestChatGuide(t *testing.T) {
 		pay.ServeHTTP(w, httptest.NewRequest("POST", "/orders/7", nil))
 		assert.Equal(t, http.StatusOK, w.Code)
 	})
+
 	checkRetryReloadAndStop(t, a, b)
 
 	running := a.send(t, "ann", "POST /chats/shutdown/messages", message)
@@ -81,21 +85,26 @@ func checkRetryReloadAndStop(t *testing.T, a, b pod) {
 		assert.Equal(t, "true", retry.Header.Get(replay.ReplayedHeader))
 		assert.Equal(t, first, bodyOf(t, retry))
 	})
+
 	t.Run("reload", func(t *testing.T) {
 		first := a.send(t, "ann", "POST /chats/reload/messages", message)
 		id := nextEventID(t, first.Body)
 		require.NoError(t, first.Body.Close())
+
 		assert.Equal(t, http.StatusGone, b.send(t, "bob", "GET /chats/reload/stream", "", "Last-Event-ID", id).StatusCode)
 		rest := bodyOf(t, b.send(t, "ann", "GET /chats/reload/stream", "", "Last-Event-ID", id))
 		assert.Regexp(t, `(?s)^data:{"id":"text","type":"text-start"}.*one .*six.*\[DONE]`, rest)
 	})
+
 	t.Run("stop", func(t *testing.T) {
 		running := a.send(t, "ann", "POST /chats/stop/messages", `{"id":"1","text":"`+strings.Repeat("more ", 100)+`"}`)
 		id := nextEventID(t, running.Body)
+
 		assert.Equal(t, `{"stopped":false}`, bodyOf(t, b.send(t, "bob", "POST /chats/stop/stop", "")))
 		assert.Equal(t, `{"stopped":true}`, bodyOf(t, b.send(t, "ann", "POST /chats/stop/stop", "")))
 		_, err := io.ReadAll(running.Body)
 		assert.Error(t, err)
+
 		events, err := io.ReadAll(b.send(t, "ann", "GET /chats/stop/stream", "", "Last-Event-ID", id).Body)
 		assert.Error(t, err)
 		assert.Contains(t, string(events), "interrupted")

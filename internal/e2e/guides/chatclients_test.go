@@ -27,6 +27,7 @@ func TestUseChatRegeneratesEditsStopsAndCallsTools(t *testing.T) {
 	s := startSite(t, "/usechat", bundleUseChat(t))
 	b := s.open("script")
 	b.until(`window.chat !== undefined`)
+
 	for i, step := range []struct{ script, question string }{
 		{`chat.sendMessage({ text: "hi", files: [{ type: "file", mediaType: "text/plain", url: "data:,a" }] })`, "hi"},
 		{`chat.regenerate()`, "hi"},
@@ -60,6 +61,7 @@ func TestUseChatRegeneratesEditsStopsAndCallsTools(t *testing.T) {
 		w.Header().Set("Content-Type", "text/event-stream")
 		fmt.Fprintf(w, "data: {\"type\":\"start-step\"}\n\ndata: %s\n\ndata: {\"type\":\"finish\"}\n\ndata: [DONE]\n\n", strings.Join(events, "\n\ndata: "))
 	})))
+
 	b.do(chromedp.Navigate(s.proxy.URL + "/usechat?chat=tools"))
 	b.until(`window.chat !== undefined`)
 	b.run(`chat.sendMessage({ text: "weather?" })`)
@@ -121,6 +123,7 @@ func TestClientWorksFromAnotherOrigin(t *testing.T) {
 		AllowHeaders:  []string{"Authorization", "Content-Type", "Idempotency-Key", "Last-Event-ID"},
 		ExposeHeaders: []string{"Retry-After", "Retry-After-Ms", "X-Should-Retry", "Idempotency-Replayed"},
 	}), gin.WrapH(s.routes))
+
 	b := s.open("1")
 	b.run(`import("/reqlock.js").then(async ({ createClient }) => {
 		const api = "` + serve(t, router).URL + `/chats/2";
@@ -128,10 +131,12 @@ func TestClientWorksFromAnotherOrigin(t *testing.T) {
 		const response = await client.fetch(api + "/messages", { method: "POST", body: '` + message + `' });
 		for await (const chunk of response.body) window.text += new TextDecoder().decode(chunk);
 	}).catch((error) => { window.code = error.code }); window.text = ""`)
+
 	s.cutAfter.Store(new("hel"))
 	s.nextCall().words <- "hello"
 	b.until(`String(window.text).includes("hello")`)
 	assert.Nil(t, s.cutAfter.Load(), "the proxy has not cut the event")
+
 	b.run(`client.stop().then((stopped) => { window.stopped = stopped })`)
 	b.until(`window.stopped === true && window.code === "interrupted"`)
 }

@@ -39,6 +39,7 @@ func TestChatDoesNotStartWithAnInvalidVariable(t *testing.T) {
 		t.Run(env, func(t *testing.T) {
 			cmd := exec.Command(buildExample(t, "chat"))
 			cmd.Env = append([]string{"OPENAI_BASE_URL=http://localhost:0", "ADDR=localhost:0"}, strings.Fields(env)...)
+
 			process := proctest.Start(t, cmd)
 			_, err := process.Await(t.Context(), "serving on")
 			require.Error(t, err, "the service has started")

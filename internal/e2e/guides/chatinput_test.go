@@ -32,6 +32,7 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 					new KeyboardEvent("keydown", { key: "Enter", bubbles: true, cancelable: true, ` + modifier + ` }))`)
 				b.until(`ignored && ` + ready)
 			}
+
 			b.do(chromedp.KeyEvent("\r"))
 			call := s.nextCall()
 			assert.Equal(t, code, call.body.Get("messages.0.content").Str)
@@ -59,6 +60,7 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 			b.doubleClick("#stop")
 			b.endsWith("hi", "more", "Stopped.")
 			s.untilKeysHeld(0)
+
 			reload(s, b)
 			b.endsWith("hi", "Stopped.", "more", "Stopped.")
 		},
@@ -119,6 +121,7 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 			second.until(ready)
 			second.enter("a draft")
 			call := begin(s, b)
+
 			second.focus()
 			second.shows("hi", "one ")
 			call.finish("two")

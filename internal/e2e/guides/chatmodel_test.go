@@ -96,6 +96,7 @@ func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 	}
 	earlyHeader := s.earlyHeader.Load()
 	s.calls <- call
+
 	w.Header().Set("Content-Type", "text/event-stream")
 	if failure != nil {
 		if failure.status != http.StatusOK {
@@ -109,6 +110,7 @@ func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, failure.body)
 		return
 	}
+
 	if earlyHeader {
 		_ = http.NewResponseController(w).Flush()
 	}
@@ -119,6 +121,7 @@ func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 				call.writeEnd(w, tokens)
 				return
 			}
+
 			field := "content"
 			switch word {
 			case expensive:

@@ -37,12 +37,14 @@ type scenario func(t *testing.T, s *site, b tab)
 var scenarios = map[string]scenario{
 	"reload": func(t *testing.T, s *site, b tab) {
 		call := begin(s, b)
+
 		reload(s, b)
 		call.words <- "two "
 		b.shows("hi", "one two ")
 		b.hasText("#delivery", resumed)
 		call.finish("three")
 		b.endsWith("hi", "one two three")
+
 		reload(s, b)
 		b.endsWith("hi", "one two three")
 		b.hasText("#delivery", "")
@@ -63,10 +65,12 @@ var scenarios = map[string]scenario{
 		}
 		other := occupySlot("a")
 		occupySlot("b")
+
 		b.say("hi")
 		s.untilKeysHeld(3)
 		reload(s, b)
 		require.Empty(t, s.calls, "the message has not waited for a slot")
+
 		other.finish("done")
 		call := s.nextCall()
 		call.words <- "one "
@@ -78,6 +82,7 @@ var scenarios = map[string]scenario{
 		call := begin(s, b)
 		s.goOffline(func() { call.words <- "two " })
 		b.shows("hi", "one two ")
+
 		s.goOffline(func() {
 			call.finish("three")
 			s.untilKeysHeld(0)
@@ -90,6 +95,7 @@ var scenarios = map[string]scenario{
 		call.words <- "two "
 		b.shows("hi", "one two ")
 		b.hasText("#delivery", resumed)
+
 		require.Nil(t, s.cutAfter.Swap(new("😀"[:2])), "the proxy has not cut the event")
 		s.switchPod()
 		call.finish("😀")
@@ -98,11 +104,13 @@ var scenarios = map[string]scenario{
 	},
 	"SIGTERM": func(t *testing.T, s *site, b tab) {
 		call := begin(s, b)
+
 		s.switchPod()
 		s.pods[0].Terminate()
 		s.until(func() bool { return !s.pods[0].accepts() })
 		call.words <- "two "
 		b.shows("hi", "one two ")
+
 		s.proxy.CloseClientConnections()
 		call.finish("three")
 		b.endsWith("hi", "one two three")
@@ -113,6 +121,7 @@ var scenarios = map[string]scenario{
 		s.switchPod()
 		second := s.open("1")
 		second.shows("hi", "one ")
+
 		call.finish("two")
 		b.endsWith("hi", "one two")
 		second.endsWith("hi", "one two")
@@ -124,6 +133,7 @@ var scenarios = map[string]scenario{
 			const last = `document.querySelector("#log p:last-child")?.textContent === "three "`
 			b.until(last)
 			second.until(last)
+
 			stopper.do(chromedp.Click(chromedp.CSS("#stop")))
 			for _, each := range []tab{b, second} {
 				each.until(ready + ` && document.querySelector("#error").textContent === "Stopped." && ` + last)
@@ -131,6 +141,7 @@ var scenarios = map[string]scenario{
 			}
 		}
 		b.screenshot()
+
 		s.untilKeysHeld(0)
 		reload(s, b)
 		b.endsWith("hi", "one two", "more", "three Stopped.", "more", "three Stopped.")
@@ -138,6 +149,7 @@ var scenarios = map[string]scenario{
 	"same text twice, and a used-up budget": func(t *testing.T, s *site, b tab) {
 		begin(s, b).finish("two")
 		b.endsWith("hi", "one two")
+
 		b.say("hi")
 		call := s.nextCall()
 		assert.Equal(t, `["hi","one two","hi"]`, call.prompt)
@@ -156,6 +168,7 @@ var scenarios = map[string]scenario{
 		b.say("hi")
 		b.hasText("#error", "the server is not available (status 502)")
 		b.hasText("#text", "hi")
+
 		s.noPods.Store(false)
 		b.doubleClick("#send")
 		s.nextCall().finish("one")
@@ -165,6 +178,7 @@ var scenarios = map[string]scenario{
 	"a model's error is not repeated, and a resend gets an answer": func(t *testing.T, s *site, b tab) {
 		sendToFailingModel(s, b)
 		assert.EqualValues(t, 1, s.posts.Load(), "the client has repeated the message")
+
 		b.doubleClick("#send")
 		call := s.nextCall()
 		assert.Equal(t, `["hi"]`, call.prompt)
@@ -177,6 +191,7 @@ var scenarios = map[string]scenario{
 		second.say("later")
 		s.nextCall().finish("one")
 		second.endsWith("hi", "later", "one")
+
 		b.doubleClick("#send")
 		s.nextCall().finish("two")
 		b.endsWith("later", "one", "hi", "two")
@@ -186,6 +201,7 @@ var scenarios = map[string]scenario{
 		b.run(`fetch("/chats/1/messages", { method: "POST", headers: { Authorization: "Bearer ann-token" }, body: Object.values(sessionStorage)[0] })`)
 		s.nextCall().finish("one")
 		s.untilKeysHeld(0)
+
 		b.doubleClick("#send")
 		b.endsWith("hi", "one")
 		b.hasText("#text", "")
@@ -193,10 +209,12 @@ var scenarios = map[string]scenario{
 	"three minutes offline during an answer": func(t *testing.T, s *site, b tab) {
 		call := begin(s, b)
 		b.enter("a draft")
+
 		stayOffline(s, b, s.proxy.CloseClientConnections)
 		call.words <- "two "
 		b.shows("hi", "one two ")
 		b.hasText("#status", "")
+
 		call.finish("three")
 		b.endsWith("hi", "one two three")
 		b.hasText("#text", "a draft")
@@ -206,6 +224,7 @@ var scenarios = map[string]scenario{
 		stayOffline(s, b, func() { b.say("hi") })
 		b.endsWith(notSent)
 		b.hasText("#text", "hi")
+
 		b.doubleClick("#send")
 		s.nextCall().finish("one")
 		b.endsWith("hi", "one")
@@ -216,12 +235,15 @@ var scenarios = map[string]scenario{
 		call := begin(s, second)
 		b.say("mine")
 		s.until(func() bool { return len(s.redis.Keys("reqlock:*:queue")) == 1 })
+
 		reload(s, b)
 		b.shows("hi", "one ")
 		b.hasText("#text", "mine")
 		s.until(func() bool { return len(s.redis.Keys("reqlock:*:queue")) == 0 })
+
 		call.finish("two")
 		b.endsWith("hi", "one two", notSent)
+
 		b.doubleClick("#send")
 		s.nextCall().finish("three")
 		b.endsWith("hi", "one two", "mine", "three")
@@ -237,10 +259,12 @@ var scenarios = map[string]scenario{
 	"a lost response is replayed, and a cut answer has a note": func(t *testing.T, s *site, b tab) {
 		b.say("hi")
 		call := s.nextCall()
+
 		s.offline.Store(true)
 		s.proxy.CloseClientConnections()
 		call.finishWith("<b>one</b>", "length")
 		s.untilKeysHeld(0)
+
 		s.offline.Store(false)
 		b.endsWith("hi", "<b>one</b>"+cutByLength)
 		b.hasText("#delivery", "This answer was replayed, without a second call of the model.")
@@ -256,6 +280,7 @@ var scenarios = map[string]scenario{
 		b.say(flagged)
 		s.nextCall()
 		b.hasText("#error", questionRejected)
+
 		b.say("hi")
 		long := strings.Repeat("a", contextBytes)
 		s.nextCall().finish(long)
@@ -264,6 +289,7 @@ var scenarios = map[string]scenario{
 		b.say("more")
 		s.nextCall()
 		b.hasText("#error", chatTooLong)
+
 		b.do(chromedp.Click(chromedp.CSS("#new")))
 		s.until(func() bool { // Polling inside the page would fail during the navigation.
 			empty, _ := chromedp.Run(b.ctx, chromedp.Evaluate[bool](ready+` && !document.querySelector("#log p")`))
@@ -321,6 +347,7 @@ func onBothPages(t *testing.T, scenarios map[string]scenario, prepare func(*site
 			if page == "useChat" {
 				bundle = bundleUseChat(t)
 			}
+
 			for name, scenario := range scenarios {
 				t.Run(name, func(t *testing.T) {
 					chromium.Parallel(t)

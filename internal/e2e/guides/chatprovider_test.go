@@ -38,6 +38,7 @@ func (s *site) exchange(p pod, chat, text string, answer func(modelCall)) (model
 		case <-s.t.Context().Done():
 		}
 	}()
+
 	resp := p.ask(s.t, chat, text)
 	events, _ := io.ReadAll(resp.Body)
 	require.Equal(s.t, http.StatusOK, resp.StatusCode, "%s", events)
@@ -70,6 +71,7 @@ func TestChatExplainsHowAnAnswerEnded(t *testing.T) {
 		_, events := s.exchange(p, chat, "hi", func(c modelCall) { c.finishWith(end.text, end.reason) })
 		assert.Contains(t, events, fmt.Sprintf(`"delta":%q`, end.text), end)
 		assert.Contains(t, events, fmt.Sprintf(`{"messageMetadata":{"note":%q},"type":"finish"}`, end.note), end)
+
 		saved := gjson.Get(bodyOf(t, p.send(t, "ann", "GET /chats/"+chat+"/messages", "")), "1")
 		assert.Equal(t, end.text, saved.Get("text").Str, end)
 		assert.Equal(t, end.note, saved.Get("note").Str, end)

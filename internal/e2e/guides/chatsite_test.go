@@ -62,6 +62,7 @@ func startSite(t *testing.T, path string, bundle []byte) *site {
 	for i := range s.pods {
 		s.pods[i] = startPod(t, buildExample(t, "chat"), "REDIS_ADDR="+s.redis.Addr(), "OPENAI_BASE_URL="+model.URL, "OPENAI_API_KEY=test")
 	}
+
 	s.routes.HandleFunc("/usechat", func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(w, `<!doctype html><link rel="stylesheet" href="/chat.css"><div id="root"></div><script type="module" src="/app.js"></script>`)
 	})
@@ -78,6 +79,7 @@ func startSite(t *testing.T, path string, bundle []byte) *site {
 		},
 		ErrorLog: log.New(io.Discard, "", 0),
 	})
+
 	s.proxy = serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch {
 		case s.offline.Load():
@@ -91,10 +93,12 @@ func startSite(t *testing.T, path string, bundle []byte) *site {
 		case r.Method == http.MethodPost:
 			s.posts.Add(1)
 		}
+
 		s.serving.Add(1)
 		defer s.serving.Add(-1)
 		s.routes.ServeHTTP(w, r)
 	}))
+
 	s.page = s.proxy.URL + path
 	t.Cleanup(func() { assert.Empty(t, s.calls, "the model was called too often") })
 	return s
@@ -144,6 +148,7 @@ func (b *cuttingBody) Read(p []byte) (int, error) {
 		time.Sleep(100 * time.Millisecond) // Chromium discards unread bytes after an error.
 		return 0, errors.New("cut")
 	}
+
 	n, err := b.ReadCloser.Read(p)
 	if after := b.after.Load(); after != nil {
 		if i := bytes.Index(p[:n], []byte(*after)); i >= 0 {

@@ -139,6 +139,7 @@ func TestLedger(t *testing.T) {
 		services[i] = startFaultyService(t, postgres.URL(db), node, f)
 	}
 	browser := chromium.Tab(t)
+
 	var running sync.WaitGroup
 	for _, s := range services {
 		running.Go(func() { t.Run(s.fault.name, func(t *testing.T) { s.run(t, browser) }) })
@@ -154,6 +155,7 @@ func (s *faultyService) run(t *testing.T, browser context.Context) {
 			o.form.click(t, s.fault.card)
 		}
 	})
+
 	s.fault.inject(t, s)
 	for _, o := range s.orders {
 		s.background.Go(func() { t.Run(o.name(), o.react) })
@@ -162,6 +164,7 @@ func (s *faultyService) run(t *testing.T, browser context.Context) {
 	if s.fault.end != nil {
 		s.fault.end(t, s)
 	}
+
 	for _, o := range s.orders {
 		refunds := 0
 		if o.action == "refund" && !s.fault.declinesRefunds() {
@@ -187,6 +190,7 @@ func (o *order) react(t *testing.T) {
 		}
 		return
 	}
+
 	isPaid := s.isPaid(t, o.id)
 	charged := s.chargedCards(t, o.id)
 	if isPaid {
@@ -195,6 +199,7 @@ func (o *order) react(t *testing.T) {
 	for card, result := range results {
 		assert.Contains(t, o.trueOutcomes(card, charged), result, "the card %q, after charges of %q", card, charged)
 	}
+
 	s.pods[1].postUntil(t, o.route(), "last", "last", http.StatusCreated, http.StatusGone) // The order is not blocked.
 }
 

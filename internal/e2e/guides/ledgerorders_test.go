@@ -50,6 +50,7 @@ func (s *faultyService) payForRefunds(t *testing.T) {
 	if s.fault.declinesRefunds() {
 		card = "disputed"
 	}
+
 	var payers []form
 	for _, o := range s.orders {
 		if o.action == "refund" {
@@ -58,6 +59,7 @@ func (s *faultyService) payForRefunds(t *testing.T) {
 			payers = append(payers, payer)
 		}
 	}
+
 	for _, payer := range payers {
 		require.Equal(t, paid, payer.result(t))
 	}
@@ -99,6 +101,7 @@ func (o *order) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		proxyTo(s.pods[1]).ServeHTTP(w, r)
 		return
 	}
+
 	isRetry, outage := o.posted.Swap(true), int(o.outage.Load())
 	switch {
 	case !isRetry:

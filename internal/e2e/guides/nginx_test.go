@@ -65,6 +65,7 @@ func TestChatPagesBehindNginx(t *testing.T) {
 			s.pods[0].Kill()
 			b.endsWith("hi", "one ", failed)
 			b.screenshot()
+
 			b.say("again")
 			call := s.nextCall()
 			require.Equal(t, `["hi\n\nagain"]`, call.prompt)
@@ -79,6 +80,7 @@ func TestChatPagesBehindNginx(t *testing.T) {
 			b.hasText("#error", failed)
 			b.hasText("#text", "hi")
 			require.Empty(t, s.calls, "a retry has called the model")
+
 			b.doubleClick("#send")
 			s.nextCall().finish("one")
 			b.endsWith("hi", "one")
@@ -90,17 +92,20 @@ func TestChatPagesBehindNginx(t *testing.T) {
 			s.until(func() bool { return !s.pods[0].accepts() })
 			call.finish("two")
 			b.endsWith("hi", "one two")
+
 			transcript := []string{"hi", "one two"}
 			for i, p := range s.pods {
 				if i > 0 {
 					p.Terminate()
 				}
 				require.Zero(t, p.ExitCode())
+
 				question, answer := fmt.Sprint("question ", i), fmt.Sprint("answer ", i)
 				b.say(question)
 				s.nextCall().finish(answer)
 				transcript = append(transcript, question, answer)
 				b.endsWith(transcript...)
+
 				p.Restart()
 				s.until(p.accepts)
 			}

@@ -45,6 +45,7 @@ func (b tab) openWithStripeJS(url, script string) {
 			return
 		}
 	}()
+
 	b.do(chromedp.Navigate(url))
 	require.NoError(b.t, <-answered)
 }

@@ -16,6 +16,7 @@ func TestPaymentDemoButtonsShowEachRequestAndOneCharge(t *testing.T) {
 	chromium.Parallel(t)
 	demo := startPod(t, buildExample(t, "payments"), "TMPDIR="+demoTempDir(t), "PATH="+os.Getenv("PATH"))
 	defer demo.shutDown(t)
+
 	b := tab{t, chromium.Tab(t)}
 	b.do(chromedp.Navigate("http://" + demo.addr))
 	b.until(`!!document.querySelector("#demo")`)
@@ -39,5 +40,6 @@ func TestPaymentDemoButtonsShowEachRequestAndOneCharge(t *testing.T) {
 		require.NoError(t, err)
 		assert.ElementsMatch(t, c.responses, responses, c.button)
 	}
+
 	b.screenshot()
 }

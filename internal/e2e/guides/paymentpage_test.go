@@ -66,6 +66,7 @@ func TestPaymentPageFollowsTheBanksChallenge(t *testing.T) {
 		assert.Len(t, s.chargedCards(t, "42"), step.charges, step.atTheBank)
 		assert.Equal(t, step.charges == 1, s.isPaid(t, "42"), step.atTheBank)
 	}
+
 	b.hasText("h1", "Order 42: €19.99")
 	b.until(`!document.forms[0].checkVisibility()`)
 }

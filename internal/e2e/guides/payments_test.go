@@ -63,12 +63,14 @@ func TestPaymentRoutes(t *testing.T) {
 	t.Parallel()
 	s := startPaymentService(t, pgtest.Database(t))
 	pgtest.Exec(t, s.db, "INSERT INTO orders (id, cents, paid) VALUES ('cash', 100, true)")
+
 	for _, route := range []string{"GET /orders/42", "POST /orders/42/pay", "POST /orders/42/refund"} {
 		assert.Equal(t, http.StatusUnauthorized, s.pods[0].send(t, "eve", route, "").StatusCode, route)
 	}
 	for _, order := range []string{"43", "%00", "%ff"} {
 		assert.Equal(t, http.StatusNotFound, s.pods[0].send(t, "ann", "GET /orders/"+order, "").StatusCode, order)
 	}
+
 	for i, step := range []struct {
 		route, idempotencyKey, card string
 		status                      int
@@ -94,10 +96,12 @@ func TestPaymentRoutes(t *testing.T) {
 		assert.Equal(t, step.status, resp.StatusCode, step)
 		assert.Contains(t, bodyOf(t, resp), step.body, step)
 		assert.Equal(t, step.replayed, resp.Header.Get(replay.ReplayedHeader), step)
+
 		shown := bodyOf(t, p.send(t, "bob", "GET /orders/42", ""))
 		assert.Equal(t, step.state, gjson.Get(shown, "state").Str, step)
 		assert.NotContains(t, shown, "/challenges/", step)
 	}
+
 	for _, p := range s.pods {
 		p.shutDown(t)
 	}
@@ -132,6 +136,7 @@ func TestPaymentInterpretsTheProvidersReplies(t *testing.T) {
 		if c.action == "refund" {
 			s.pods[0].post(t, order+"/pay", "a", "good")
 		}
+
 		call, end := s.begin(t, order+"/"+c.action, movesMoney)
 		call.replyWith(c.status, c.body)
 		assert.Equal(t, c.want, end(), c.name)
@@ -142,6 +147,7 @@ func TestPaymentGivesThePayerTheReasonForARejection(t *testing.T) {
 	t.Parallel()
 	s := startPaymentService(t, pgtest.Database(t))
 	pgtest.Exec(t, s.db, "INSERT INTO orders (id, cents) VALUES ('free', 0), ('small', 30), ('large', 100000000)")
+
 	for _, c := range []struct {
 		order, card string
 		status      int
@@ -156,6 +162,7 @@ func TestPaymentGivesThePayerTheReasonForARejection(t *testing.T) {
 		assert.Equal(t, c.status, resp.StatusCode, c)
 		assert.Equal(t, c.reason, gjson.Get(bodyOf(t, resp), "reason").Str, c)
 	}
+
 	assert.Contains(t, bodyOf(t, s.pods[0].send(t, "ann", "GET /orders/42?card=declinedIncorrectCvc", "")), "security code")
 	assert.NotContains(t, bodyOf(t, s.pods[0].send(t, "bob", "GET /orders/42", "")), "security code")
 }
@@ -250,11 +257,13 @@ func TestPaymentWebhooksAreVerifiedAndCanArriveInAnyOrder(t *testing.T) {
 	s := startPaymentService(t, pgtest.Database(t))
 	s.loseReply(t, "42/pay")
 	intent := s.ledger(t, "charges", "42")[0].Get("intent")
+
 	event := func(id, kind, fields string) string { // In this API version, request is a string. The SDK expects an object.
 		return fmt.Sprintf(`{"id":%q,"object":"event","api_version":"2017-04-06","request":"req_1","type":%q,"data":{"object":{%s:%q}}}`, id, kind, fields, intent)
 	}
 	succeeded := event("a", "payment_intent.succeeded", `"id"`)
 	refunded := event("b", "charge.refunded", `"refunded":true,"payment_intent"`)
+
 	for i, step := range []struct {
 		event, secret  string
 		status         int
@@ -275,6 +284,7 @@ func TestPaymentWebhooksAreVerifiedAndCanArriveInAnyOrder(t *testing.T) {
 		assert.Equal(t, step.paid, s.count(t, "orders WHERE paid"), step)
 		assert.Equal(t, step.refunded, s.count(t, "orders WHERE refunded"), step)
 	}
+
 	assert.Contains(t, s.pods[0].WaitFor("WARN webhook rejected"), "no valid signature")
 }
 
@@ -340,11 +350,13 @@ func TestPaymentContinuesIfAPodIsPausedInItsTransaction(t *testing.T) {
 	t.Parallel()
 	s := startPaymentService(t, pgtest.Database(t))
 	call, _ := s.begin(t, "42/pay", movesMoney)
+
 	blocker, err := s.pool.Begin(t.Context())
 	require.NoError(t, err)
 	defer blocker.Rollback(t.Context())
 	_, err = blocker.Exec(t.Context(), "SELECT FROM orders FOR UPDATE")
 	require.NoError(t, err)
+
 	call.deliver().reply()
 	const blocked = "pg_stat_activity WHERE datname = current_database() AND wait_event = 'transactionid' AND query LIKE 'UPDATE orders%'"
 	waitUntil(t, func() bool { return s.count(t, blocked) == 1 })

@@ -56,11 +56,13 @@ type paymentService struct {
 func startPaymentService(t *testing.T, db string, providerFlags ...string) *paymentService {
 	pgtest.Exec(t, db, read(t, examplePath("payments", "schema.sql")))
 	s := &paymentService{db: db, pool: pgtest.Pool(t, db), held: make(chan *providerCall, 100), lostKeys: map[string]bool{}}
+
 	webhooks := serve(t, http.HandlerFunc(s.forwardWebhook))
 	flags := append([]string{"-listen=127.0.0.1:0", "-delay=0", "-webhook=" + webhooks.URL + "/webhooks"}, providerFlags...)
 	provider := exec.Command(proctest.Build(t, providerProgram), flags...)
 	provider.Env = []string{"WEBHOOK_SECRET=" + webhookSecret}
 	s.provider = startServer(t, provider)
+
 	proxy := serve(t, http.HandlerFunc(s.forwardToProvider))
 	s.podEnv = []string{"DATABASE_URL=" + db, "WEBHOOK_SECRET=" + webhookSecret, "PROVIDER_URL=" + proxy.URL, "PROVIDER_KEY=sk_test_123"}
 	for range 2 {
@@ -102,6 +104,7 @@ func (s *paymentService) forwardToProvider(w http.ResponseWriter, r *http.Reques
 	default:
 		providerCalls{call}.deliver().reply()
 	}
+
 	select {
 	case reply := <-call.reply:
 		if reply == nil {
@@ -162,6 +165,7 @@ func (s *paymentService) hold(t *testing.T, n int, path *regexp.Regexp, start fu
 	s.mu.Lock()
 	s.toHold, s.holdPath = n, path
 	s.mu.Unlock()
+
 	start()
 	for range n {
 		select {

@@ -97,6 +97,7 @@ func TestPaymentServiceExplainsWrongSettings(t *testing.T) {
 	t.Parallel()
 	mock := serve(t, http.NotFoundHandler()).Listener.Addr().String()
 	database, provider, secret := "DATABASE_URL="+pgtest.Database(t), "PROVIDER_URL=http://"+mock, "WEBHOOK_SECRET=secret"
+
 	for message, env := range map[string][]string{
 		"a temporary database would lose real payments":       {provider},
 		"a simulated provider would mark real orders as paid": {database},

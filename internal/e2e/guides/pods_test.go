@@ -80,6 +80,7 @@ func (p pod) send(t *testing.T, user, route, body string, header ...string) *htt
 	for i := 0; i < len(header); i += 2 {
 		r.Header.Set(header[i], header[i+1])
 	}
+
 	resp, err := (&http.Client{Timeout: time.Minute}).Do(r)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = resp.Body.Close() })

@@ -84,6 +84,7 @@ func TestRetryWaitsForTheKeyOnlyIfTheFirstAttemptHasLostIt(t *testing.T) {
 				guard(handler).ServeHTTP(w, r)
 				return w
 			}
+
 			// The first attempt runs on this goroutine. After ForceRelease, it resembles a dead pod.
 			send(first, func(http.ResponseWriter, *http.Request) {
 				start := time.Now()
@@ -97,6 +98,7 @@ func TestRetryWaitsForTheKeyOnlyIfTheFirstAttemptHasLostIt(t *testing.T) {
 				require.NoError(t, err)
 				other, err := second.Acquire(t.Context(), t.Name()+".", lock.Options{Wait: testkit.LongTimeout})
 				require.NoError(t, err)
+
 				if c.ttl == shortTTL {
 					time.Sleep(shortTTL)
 				}

@@ -72,6 +72,7 @@ func TestSaveWithGORMAndSQLX(t *testing.T) {
 		closing(orm.DB())(t)
 		return orm
 	}
+
 	withGORM := func(orm *gorm.DB) payFunc {
 		return func(ctx context.Context, payment string, save func(records.Tx)) error {
 			return orm.WithContext(context.WithoutCancel(ctx)).Transaction(func(tx *gorm.DB) error {
@@ -84,6 +85,7 @@ func TestSaveWithGORMAndSQLX(t *testing.T) {
 			})
 		}
 	}
+
 	withSQLX := func(db *sqlx.DB) payFunc {
 		return func(ctx context.Context, payment string, save func(records.Tx)) error {
 			tx := db.MustBeginTx(context.WithoutCancel(ctx), nil)
@@ -92,6 +94,7 @@ func TestSaveWithGORMAndSQLX(t *testing.T) {
 			return tx.Commit()
 		}
 	}
+
 	plainGORM, preparedGORM, sqlxDB := openGORM(false), openGORM(true), closing(sqlx.Open("pgx", db))(t)
 	for name, pay := range map[string]payFunc{
 		"GORM":                  withGORM(plainGORM),
@@ -104,6 +107,7 @@ func TestSaveWithGORMAndSQLX(t *testing.T) {
 				return pay(ctx, name, func(tx records.Tx) { require.Error(t, replay.Save(ctx, tx, replay.Response{})) })
 			})
 			require.ErrorIs(t, err, sql.ErrTxDone, "commit after a failed Save")
+
 			for _, want := range []bool{false, true} {
 				replayed, err := serve(t, func(ctx context.Context) error {
 					return pay(ctx, name, func(tx records.Tx) { require.NoError(t, save(ctx, tx)) })
@@ -111,6 +115,7 @@ func TestSaveWithGORMAndSQLX(t *testing.T) {
 				require.NoError(t, err)
 				require.Equal(t, want, replayed)
 			}
+
 			var charges int
 			require.NoError(t, sqlxDB.Get(&charges, "SELECT count(*) FROM charges WHERE payment = $1", name))
 			require.Equal(t, 1, charges)
@@ -141,12 +146,14 @@ func upWithGoose(t *testing.T, db *sql.DB) error {
 	goose.AddNamedMigrationContext("00007_backfill.go", func(context.Context, *sql.Tx) error {
 		return errors.New("the application's migration ran again")
 	}, nil)
+
 	manual, err := os.ReadFile("../../../docs/operation/postgres.md")
 	require.NoError(t, err)
 	opts := []goose.ProviderOption{goose.WithTableName("reqlock_versions")}
 	if bytes.Contains(manual, []byte("goose.WithDisableGlobalRegistry(true)")) {
 		opts = append(opts, goose.WithDisableGlobalRegistry(true))
 	}
+
 	provider, err := goose.NewProvider(goose.DialectPostgres, db, pglock.UpMigrations(), opts...)
 	require.NoError(t, err)
 	_, err = provider.Up(t.Context())

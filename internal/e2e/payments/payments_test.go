@@ -47,6 +47,7 @@ func TestEachPaymentIsChargedOnce(t *testing.T) {
 				finished <- struct{}{}
 			})
 		}
+
 		for range 1 + random.IntN(waveSize/4) {
 			<-finished
 		}
@@ -63,6 +64,7 @@ func TestEachPaymentIsChargedOnce(t *testing.T) {
 			time.Sleep(ttl + time.Duration(random.Int64N(int64(3*ttl))))
 			pod.Resume()
 		}
+
 		clients.Wait()
 		require.False(t, t.Failed(), "wave %d", wave)
 	}
@@ -73,9 +75,11 @@ func TestEachPaymentIsChargedOnce(t *testing.T) {
 		require.Equal(t, []string{receipt}, charges, "charges of payment %d", i)
 		require.Equal(t, receipt, pay(t, addresses, i), "replay of payment %d", i)
 	}
+
 	var balance, stale int
 	require.NoError(t, pool.QueryRow(t.Context(), "SELECT sum(balance) FROM accounts").Scan(&balance))
 	assert.Equal(t, payments, balance, "a stale holder has overwritten a balance")
+
 	for _, pod := range pods {
 		stale += strings.Count(pod.Output(), "Save: lock: lease lost")
 	}
@@ -100,6 +104,7 @@ func startPods(t *testing.T, db string) (pods []*proctest.Process, addresses []s
 func pay(t *testing.T, addresses []string, payment int) string {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	// Half of the clients retry while a pod is paused. The others wait, so that only a
 	// different payment can take over their account.
 	client := &http.Client{Timeout: []time.Duration{ttl, time.Minute}[payment%2]}
@@ -109,6 +114,7 @@ func pay(t *testing.T, addresses []string, payment int) string {
 		if a.Err == nil && a.StatusCode == http.StatusCreated {
 			return a.Text
 		}
+
 		temporary := a.Err != nil || a.StatusCode >= 500 || a.StatusCode == http.StatusTooManyRequests || strings.Contains(a.Text, "in_progress")
 		if !temporary || ctx.Err() != nil {
 			t.Errorf("payment %d: response %v, body %q, error %v", payment, a.Response, a.Text, a.Err)

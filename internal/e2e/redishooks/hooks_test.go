@@ -29,6 +29,7 @@ func TestClientHooksRunAsInTheSecondRelease(t *testing.T) {
 	require.NoError(t, err)
 	programs := map[string]string{"released": releasetest.Build(t, releasetest.Second, "main.go"), "current": current}
 	single, cluster, unused := redistest.Start(t).Addr(), redistest.StartCluster(t).Addrs()[0], redistest.FreeAddr(t)
+
 	for _, tt := range []struct{ client, addr, hooks string }{
 		{"single", single, "dial redirect process pipeline reject"},
 		{"wrapped", single, "dial redirect process pipeline reject"},
@@ -42,6 +43,7 @@ func TestClientHooksRunAsInTheSecondRelease(t *testing.T) {
 				if hook == "reject" {
 					want = "locked=false seen=true"
 				}
+
 				for version, program := range programs {
 					cmd := exec.CommandContext(t.Context(), program, tt.client, hook, tt.addr, unused)
 					cmd.Env, cmd.Stderr = append(os.Environ(), programEnv+"=1"), t.Output()

@@ -69,6 +69,7 @@ func (s scenario) deploy(t *testing.T, shared servers) *deployment {
 		}
 		chat.ServeHTTP(w, r)
 	})
+
 	d.a = d.startPod(shared, h)
 	if d.b = d.a; d.a.shared {
 		d.b = d.startPod(shared, h)
@@ -81,6 +82,7 @@ func (s scenario) deploy(t *testing.T, shared servers) *deployment {
 func (d *deployment) startPod(shared servers, h http.Handler) *chatPod {
 	p := &chatPod{backend: d.locker.open(d.t, shared)}
 	p.name, p.stores, p.transport = d.key, cmp.Or(p.stores, p.locks), d.handler == withTransport
+
 	options := []middleware.Option{middleware.WithObserver(d.events.Observe), middleware.WithWait(timeout)}
 	if d.mount == onRouter || d.mount == forwarding { // The resume route must not be guarded.
 		options = append(options, middleware.WithSkip(func(r *http.Request) bool { return r.Method == http.MethodGet }))
@@ -95,6 +97,7 @@ func (d *deployment) startPod(shared servers, h http.Handler) *chatPod {
 	var err error
 	p.guard, err = d.constructor.newGuard(p.backend, options)
 	require.NoError(d.t, err)
+
 	routes := chatRoutes{guards: []*middleware.Guard{p.guard}, handler: h, mount: d.mount, compress: d.stack.gzip}
 	routes.beforeForward = func(r *http.Request) {
 		if forwardRemovesEncoding.applies(d.scenario) {
@@ -106,6 +109,7 @@ func (d *deployment) startPod(shared servers, h http.Handler) *chatPod {
 		require.NoError(d.t, err)
 		routes.guards = append(routes.guards, p.guard, inner)
 	}
+
 	router := d.stack.router(routes)
 	p.url, p.client = startServer(d.t, d.protocol, d.stack.nginx, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		d.firstRequest.CompareAndSwap(nil, new(r.Context()))
@@ -235,6 +239,7 @@ func (m *model) begin(w http.ResponseWriter, r *http.Request) (ready <-chan stru
 		proceed = make(chan struct{})
 		close(proceed)
 	}
+
 	w.Header().Set("Content-Type", m.format.ContentType)
 	w.Header().Set("X-Accel-Buffering", "no")
 	_, _ = io.WriteString(w, m.format.Head)

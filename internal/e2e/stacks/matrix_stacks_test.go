@@ -90,6 +90,7 @@ func chatOnServeMux(c chatRoutes) http.Handler {
 	default:
 		mux.Handle("POST /chats/{id}", c.wrap(c.handler))
 	}
+
 	if c.compress {
 		return gzhttp.GzipHandler(router)
 	}
@@ -104,6 +105,7 @@ func chatOnGin(c chatRoutes) http.Handler {
 	if c.compress {
 		router.Use(gzip.Gzip(gzip.DefaultCompression))
 	}
+
 	var guards gin.HandlersChain
 	for _, g := range c.guards {
 		guards = append(guards, ginlock.Wrap(g))
@@ -112,6 +114,7 @@ func chatOnGin(c chatRoutes) http.Handler {
 		ctx.Status(http.StatusOK) // NoRoute starts with 404.
 		c.handler.ServeHTTP(ctx.Writer, ctx.Request.WithContext(context.WithValue(ctx.Request.Context(), ginContextKey{}, ctx)))
 	}
+
 	switch c.mount {
 	case onGroup:
 		router.Group("/chats", guards...).POST("/:id", chat)
@@ -128,6 +131,7 @@ func chatOnGin(c chatRoutes) http.Handler {
 	default:
 		router.POST("/chats/:id", append(guards, chat)...)
 	}
+
 	router.GET("/chats/:id", ginlock.Resume(c.guards[0]))
 	return router
 }
@@ -138,6 +142,7 @@ func chatOnChi(c chatRoutes) http.Handler {
 	if c.compress {
 		router.Use(chimw.Compress(5, "text/*", "application/*")) // The default types exclude streams.
 	}
+
 	switch c.mount {
 	case onGroup:
 		router.Group(func(group chi.Router) {
@@ -152,6 +157,7 @@ func chatOnChi(c chatRoutes) http.Handler {
 	default:
 		router.With(c.wrap).Post("/chats/{id}", c.handler.ServeHTTP)
 	}
+
 	router.Get("/chats/{id}", c.guards[0].Resume)
 	return router
 }
@@ -163,10 +169,12 @@ func chatOnEcho(c chatRoutes) http.Handler {
 	if c.compress {
 		e.Use(echomw.Gzip())
 	}
+
 	var guards []echo.MiddlewareFunc
 	for _, g := range c.guards {
 		guards = append(guards, echoGuard(g))
 	}
+
 	switch chat := echo.WrapHandler(c.handler); c.mount {
 	case onGroup:
 		e.Group("/chats", guards...).POST("/:id", chat)
@@ -178,6 +186,7 @@ func chatOnEcho(c chatRoutes) http.Handler {
 	default:
 		e.POST("/chats/:id", chat, guards...)
 	}
+
 	e.GET("/chats/:id", func(ctx echo.Context) error {
 		ctx.Request().SetPathValue("id", ctx.Param("id"))
 		c.guards[0].Resume(ctx.Response(), ctx.Request())

@@ -56,6 +56,7 @@ func scenarios() []scenario {
 		valuesOf(lockers, func(s *scenario, v *locker) { s.locker = v }),
 		valuesOf(protocols, func(s *scenario, v protocol) { s.protocol = v }),
 	}
+
 	var onOrOff []dimension[scenario]
 	for _, f := range features {
 		onOrOff = append(onOrOff, dimension[scenario]{
@@ -63,6 +64,7 @@ func scenarios() []scenario {
 			func(s *scenario) { s.off = append(s.off, f) },
 		})
 	}
+
 	all := pairwise(slices.Concat(setUp, onOrOff), scenario.possible)
 	for _, s := range pairwise(setUp, scenario.possible) {
 		s.features = features
@@ -169,6 +171,7 @@ func (d *deployment) run() result {
 	if d.ending == dropped && d.detaches() {
 		d.drop(first) // The handler must survive until the other clients arrive.
 	}
+
 	clients := map[string]*client{"first": first}
 	for _, f := range d.features {
 		if f.client != nil {
@@ -192,6 +195,7 @@ func (d *deployment) run() result {
 		got.Tokens += e.Tokens
 	}
 	require.Equal(d.t, got.Tokens*microsPerToken, d.storedCost())
+
 	warnings := map[string]bool{} // Both pods can warn.
 	for _, e := range guardtest.Of[lock.Degraded](&d.events) {
 		d.t.Log(e.Err)

@@ -31,6 +31,7 @@ func pairwise[S any](dimensions []dimension[S], possible func(S) bool) (cases []
 	}
 	// Starting with the largest dimensions gives fewer cases.
 	slices.SortStableFunc(choices, func(a, b choice) int { return len(dimensions[b.dimension]) - len(dimensions[a.dimension]) })
+
 	build := func(row []choice) (s S) {
 		for _, c := range row {
 			dimensions[c.dimension][c.value](&s)
@@ -41,6 +42,7 @@ func pairwise[S any](dimensions []dimension[S], possible func(S) bool) (cases []
 		taken := slices.ContainsFunc(row, func(other choice) bool { return other.dimension == c.dimension })
 		return !taken && possible(build(append(slices.Clip(row), c)))
 	}
+
 	uses := pairCounts{}
 	for _, a := range choices {
 		for _, b := range choices {
@@ -86,6 +88,7 @@ func TestPairwiseCoversEveryPossiblePair(t *testing.T) {
 	for d := range 4 {
 		dimensions = append(dimensions, valuesOf([]int{1, 2, 3}, func(s *[4]int, v int) { s[d] = v }))
 	}
+
 	cases := pairwise(dimensions, func(s [4]int) bool { return s[0] != 1 || s[1] != 1 })
 	pairs := map[[2]choice]bool{}
 	for _, s := range cases {

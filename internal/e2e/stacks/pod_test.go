@@ -62,6 +62,7 @@ func (s stack) startPod(t *testing.T, redis *redistest.Server, svc service) *pod
 	if svc.key == nil {
 		svc.key = keyfuncs.PathValue("id")
 	}
+
 	var err error
 	p.guard, err = middleware.NewGuard(locks, svc.key, options...)
 	require.NoError(t, err)
@@ -90,12 +91,14 @@ func startServer(t *testing.T, p protocol, nginx string, h http.Handler) (url st
 			_ = tcp.SetWriteBuffer(64 << 10)
 		}
 	}
+
 	if srv.EnableHTTP2 = p == http2 && nginx == ""; srv.EnableHTTP2 {
 		srv.StartTLS()
 	} else {
 		srv.Start()
 	}
 	t.Cleanup(srv.Close)
+
 	client = srv.Client()
 	if nginx != "" {
 		client = startNginx(t, p, srv.URL, nginx)
@@ -137,6 +140,7 @@ func startNginx(t *testing.T, p protocol, upstream, directives string) *http.Cli
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	socket, config := filepath.Join(dir, "socket"), filepath.Join(dir, "nginx.conf")
+
 	listen, versions := socket, new(http.Protocols)
 	if p == http2 {
 		listen += " http2"
@@ -145,6 +149,7 @@ func startNginx(t *testing.T, p protocol, upstream, directives string) *http.Cli
 		versions.SetHTTP1(true)
 	}
 	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, listen, upstream, directives), 0o600))
+
 	// nginx logs its version after it has opened the socket.
 	proctest.Start(t, exec.Command(nginx, "-p", dir, "-c", config, "-e", "stderr")).WaitFor(": nginx/")
 	return &http.Client{Transport: &http.Transport{

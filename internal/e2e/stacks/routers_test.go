@@ -137,6 +137,7 @@ func TestLateEchoErrorIsNotReplayedAsSuccess(t *testing.T) {
 			t.Run(fmt.Sprintf("%s/join=%v", s.name, join), func(t *testing.T) {
 				t.Parallel()
 				a, b := s.start(t, service{handler: decline, key: keyfuncs.Const("k"), join: join, replay: true})
+
 				first := a.post("1")
 				require.Contains(t, requireBody(t, first, http.StatusPaymentRequired), "card declined")
 				require.Equal(t, "application/json", first.Header.Get("Content-Type"))
@@ -154,6 +155,7 @@ func TestLateEchoErrorIsNotSharedAsSuccess(t *testing.T) {
 				time.Sleep(300 * time.Millisecond) // The result must be the same if a request misses this window.
 				return errDeclined
 			}})
+
 			var group errgroup.Group
 			var responses [4]*http.Response
 			for i, p := range []*pod{a, a, b, b} {
@@ -182,6 +184,7 @@ func TestRareMounts(t *testing.T) {
 		},
 	})
 	require.NoError(t, err)
+
 	runs := 0
 	h := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		runs++
@@ -189,6 +192,7 @@ func TestRareMounts(t *testing.T) {
 		_, _ = io.WriteString(w, "done")
 	})
 	guard, h4, h5, guard4, guard5 := httplock.Wrap(g), echo.WrapHandler(h), echo5.WrapHandler(h), echoGuard(g), echo5Guard(g)
+
 	for name, router := range map[string]http.Handler{
 		"gin WrapH in NoRoute":  with(gin.New(), func(r *gin.Engine) { r.NoRoute(gin.WrapH(guard(h))) }),
 		"around gin":            guard(with(gin.New(), func(r *gin.Engine) { r.NoRoute(gin.WrapH(h)) })),
@@ -229,6 +233,7 @@ func TestForwardThatHidesTheResponseIsReported(t *testing.T) {
 			router.HandleContext(c)
 		})
 		srv := sitetest.Serve(t, router, false)
+
 		assert.Equal(t, "done", sitetest.Post(srv.Client(), srv.URL).Text, target)
 		guardtest.Await[lock.Unprotected](t, &seen)
 		assert.Equal(t, "join/response_hidden", seen.Problems(), target)

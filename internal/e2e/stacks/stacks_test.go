@@ -66,6 +66,7 @@ func streamRows(finish <-chan struct{}) handler {
 		w.Header().Set("X-Accel-Buffering", "no")
 		fmt.Fprint(w, firstRow)
 		w.(http.Flusher).Flush()
+
 		select {
 		case <-finish:
 			fmt.Fprint(w, lastRow)
@@ -146,10 +147,12 @@ func testAbort(shared bool, panicValue any) func(*testing.T, stack) {
 			}
 			return err
 		}})
+
 		responses := []*http.Response{a.openStream("1")}
 		if shared {
 			responses = append(responses, a.openStream("1"), b.openStream("1"))
 		}
+
 		_, err := a.guard.Interrupt(t.Context(), "1")
 		require.NoError(t, err)
 		for i, resp := range responses {
@@ -157,6 +160,7 @@ func testAbort(shared bool, panicValue any) func(*testing.T, stack) {
 			require.Error(t, err, "response %d looks complete", i)
 			require.False(t, os.IsTimeout(err), "response %d did not end", i)
 		}
+
 		if shared {
 			requireDenial(t, b.post("1"), http.StatusConflict, middleware.CutShort)
 		}
@@ -185,6 +189,7 @@ func testStalledClient(t *testing.T, s stack) {
 		}
 		return err
 	}
+
 	a, _ := s.start(t, service{handler: flood, options: []middleware.Option{middleware.WithMaxHold(500 * time.Millisecond)}})
 	a.post("1")
 	guardtest.Await[lock.Released](t, &a.events)
@@ -220,10 +225,12 @@ func TestHTTP3BodiesOfUnknownLength(t *testing.T) {
 		return a.Text
 	}
 	undeclared := func(text string) io.Reader { return io.MultiReader(strings.NewReader(text)) }
+
 	for range 2 {
 		assert.Equal(t, "1", send(http.MethodDelete, "/", nil))
 		assert.Equal(t, "2", send(http.MethodPost, "/", undeclared("bob 5")))
 	}
+
 	assert.Contains(t, send(http.MethodPost, "/consumed", undeclared("bob 5")), "body_consumed")
 	assert.Contains(t, send(http.MethodPost, "/consumed", undeclared("bob")), "body_consumed")
 }

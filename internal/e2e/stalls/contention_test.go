@@ -22,6 +22,7 @@ func openLocker(t *testing.T, locker string, addrs []string) lock.Locker {
 	for _, addr := range addrs {
 		clients = append(clients, opened(redis.NewClient(&redis.Options{Addr: addr}), nil)(t))
 	}
+
 	switch locker {
 	case "redislock":
 		return opened(redislock.New(clients[0]))(t)
@@ -57,6 +58,7 @@ func TestEarlierAttemptIsNotContention(t *testing.T) {
 					return !errors.Is(err, lock.ErrUnavailable)
 				}, 10*time.Second, time.Millisecond)
 			}
+
 			reachStore()
 			s.hold(true)
 			require.ErrorIs(t, try(), lock.ErrUnavailable)

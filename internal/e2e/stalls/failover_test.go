@@ -118,6 +118,7 @@ func TestClusterMasterCrashesAndReturns(t *testing.T) {
 			for _, server := range cluster.Servers() {
 				require.NoError(t, server.Client().ConfigSet(t.Context(), "cluster-node-timeout", tt.nodeTimeout).Err())
 			}
+
 			s, masters := openShop(t, cluster.Client()), cluster.Masters()
 			victim := masters[0]
 			var slow []string
@@ -125,6 +126,7 @@ func TestClusterMasterCrashesAndReturns(t *testing.T) {
 				slow = append(slow, cluster.Key(victim, fmt.Sprint("slow", i, "-")))
 			}
 			healthy := []string{cluster.Key(masters[1], "healthy"), cluster.Key(masters[2], "healthy")}
+
 			var clients sync.WaitGroup
 			defer clients.Wait()
 			for _, order := range slow {
@@ -142,6 +144,7 @@ func TestClusterMasterCrashesAndReturns(t *testing.T) {
 				assert.Equal(t, http.StatusOK, a.StatusCode, "a payment on another shard: %s", a.Text)
 				assert.Less(t, time.Since(start), 2*time.Second, "a payment on another shard")
 			})
+
 			victim.Kill()
 			for _, order := range slow {
 				clients.Go(func() { s.awaitPaid(order) })
@@ -149,6 +152,7 @@ func TestClusterMasterCrashesAndReturns(t *testing.T) {
 			if !tt.handlersContinue {
 				close(s.finish)
 			}
+
 			require.Eventually(t, func() bool { return cluster.Owner(slow[0]) != victim }, maxWait, 5*poll)
 			if tt.handlersContinue {
 				time.Sleep(lock.DefaultTTL * 2 / 3) // a lease that was not renewed has ended by now
@@ -198,17 +202,20 @@ func TestPromotedMasterNeedsASecondReplicaForMinReplicasToWrite(t *testing.T) {
 		sentinel.Master().Kill()
 		s.awaitPaid("after")
 	})
+
 	t.Run("one replica", func(t *testing.T) {
 		t.Parallel()
 		cluster := redistest.StartCluster(t, "min-replicas-to-write 1")
 		s, old := openShop(t, cluster.Client()), cluster.Masters()[0]
 		order, promoted := cluster.Key(old, "order"), cluster.Replica(old)
+
 		old.Kill()
 		awaitInfo(t, promoted, "role:master")
 		require.Eventually(t, func() bool {
 			return redis.HasErrorPrefix(promoted.Client().Del(t.Context(), order).Err(), "NOREPLICAS")
 		}, maxWait, poll)
 		require.Equal(t, http.StatusServiceUnavailable, s.pods[0](order).StatusCode)
+
 		require.NoError(t, promoted.Client().ConfigSet(t.Context(), "min-replicas-to-write", "0").Err())
 		s.awaitPaid(order)
 	})

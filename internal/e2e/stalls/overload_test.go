@@ -31,6 +31,7 @@ func serveModel(t *testing.T, tokens int, interval time.Duration) string {
 			_ = http.NewResponseController(w).Flush()
 			time.Sleep(time.Until(start.Add(time.Duration(i+1) * interval)))
 		}
+
 		fmt.Fprintf(w, chunk, `{"index":0,"delta":{},"finish_reason":"stop"}`, "null")
 		fmt.Fprintf(w, chunk, "", fmt.Sprintf(`{"prompt_tokens":1,"completion_tokens":%d}`, tokens))
 		fmt.Fprint(w, "data: [DONE]\n\n")
@@ -42,6 +43,7 @@ func TestPausedPodServesEveryRequest(t *testing.T) {
 	for _, locker := range distributedLockers {
 		t.Run(locker, func(t *testing.T) {
 			p := startProcess(t, locker, startServers(t, locker, directly), nil)
+
 			p.requests.Go(func() { p.send("quick", seconds*rate, seconds*time.Second, "plain") })
 			for range pauses {
 				time.Sleep(time.Second)

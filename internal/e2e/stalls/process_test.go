@@ -44,6 +44,7 @@ func startServers(t *testing.T, locker string, via func(addr string) string) (ad
 	case "redislock", "redsynclock", "redsynclock-wrapped":
 		return []string{via(redistest.Start(t).Addr())}
 	}
+
 	for _, server := range redistest.StartMasters(t, 3) {
 		addrs = append(addrs, via(server.Addr()))
 	}
@@ -74,9 +75,11 @@ func startProcess(t *testing.T, locker string, addrs []string, env []string, arg
 	}
 	cmd := exec.Command(buildPod(t), args...)
 	cmd.Env = append(os.Environ(), env...)
+
 	p := &process{Process: proctest.Start(t, cmd), results: make(map[string]int)}
 	p.client = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 2000}, Timeout: 2 * time.Minute}
 	t.Cleanup(p.client.CloseIdleConnections)
+
 	_, addr, _ := strings.Cut(p.WaitFor("listening on "), "listening on ")
 	p.url = "http://" + addr
 	require.Equal(t, served, p.post("/quick/plain/"+rand.Text()))

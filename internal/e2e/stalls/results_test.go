@@ -127,6 +127,7 @@ func (w *worker) finishInOutage(t *testing.T, links ...*redistest.Proxy) {
 		})
 	}
 	started.Wait()
+
 	for _, link := range links {
 		link.BlackHole(true)
 	}
@@ -171,10 +172,12 @@ func TestCloseStoresResultsAfterAnOutage(t *testing.T) {
 			t.Parallel()
 			connect := start(t)
 			first, second := newWorker(t, connect), newWorker(t, connect)
+
 			first.finishInOutage(t, first.link)
 			defer time.AfterFunc(6*time.Second, func() { first.link.BlackHole(false) }).Stop()
 			require.NoError(t, first.locks.Close())
 			require.Empty(t, guardtest.Of[lock.Degraded](&first.events))
+
 			for _, operation := range operations {
 				second.retry(t, operation, "id", "^done$")
 			}
@@ -192,12 +195,14 @@ func TestCloseReturnsWithinTheDocumentedLimits(t *testing.T) {
 			healthy, cutOff := newWorker(t, connect), newWorker(t, connect)
 			require.Equal(t, "done", healthy.do("payment", "other", func() string { return "done" }))
 			cutOff.finishInOutage(t, cutOff.link)
+
 			for w, limit := range map[*worker]time.Duration{healthy: time.Second, cutOff: 15 * time.Second} {
 				begin := time.Now()
 				require.NoError(t, w.locks.Close())
 				t.Log(time.Since(begin))
 				require.Less(t, time.Since(begin), limit)
 			}
+
 			require.Len(t, guardtest.Of[lock.Unprotected](&cutOff.events), len(operations))
 			require.ErrorContains(t, guardtest.Await[lock.Degraded](t, &cutOff.events).Err, "shutdown")
 		})
@@ -209,6 +214,7 @@ func (w *worker) serveChat(t *testing.T, finish <-chan struct{}, opts ...middlew
 	user := keyfuncs.Header("X-User")
 	guard, err := preset.Chat(w.locks, preset.ChatConfig{User: user, Session: user}, append(opts, middleware.WithObserver(w.events.Observe))...)
 	require.NoError(t, err)
+
 	answer := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "text/event-stream")
 		io.WriteString(w, `data: {"choices":[{"delta":{"content":"first"}}]}`+"\n\n")
@@ -219,6 +225,7 @@ func (w *worker) serveChat(t *testing.T, finish <-chan struct{}, opts ...middlew
 		case <-t.Context().Done():
 		}
 	})
+
 	return sitetest.Serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodGet {
 			guard.Resume(w, r)
@@ -236,12 +243,14 @@ func follow(t *testing.T, srv *httptest.Server, method string, header ...string)
 	if len(header) > 0 {
 		r.Header.Set(header[0], header[1])
 	}
+
 	response, err := srv.Client().Do(r)
 	require.NoError(t, err)
 	require.Equal(t, http.StatusOK, response.StatusCode)
 	body := bufio.NewReader(response.Body)
 	_, err = body.ReadString('}')
 	require.NoError(t, err)
+
 	return func() string {
 		defer response.Body.Close()
 		rest, _ := io.ReadAll(body)
@@ -262,14 +271,17 @@ func TestCloseCompletesStreamsAfterAnOutage(t *testing.T) {
 			first, second := newWorker(t, connect), newWorker(t, connect)
 			srv := first.serveChat(t, finish)
 			leader, reader := follow(t, srv, http.MethodPost), follow(t, second.serveChat(t, nil), c.method)
+
 			first.link.BlackHole(true)
 			second.link.BlackHole(true)
 			time.AfterFunc(3*time.Second, func() {
 				first.link.BlackHole(false)
 				second.link.BlackHole(false)
 			})
+
 			close(finish)
 			require.Contains(t, leader(), "[DONE]")
+
 			srv.Close()
 			require.NoError(t, first.locks.Close())
 			require.Contains(t, reader(), "[DONE]")
@@ -285,9 +297,11 @@ func TestWarningsExplainACloseDuringAnAnswer(t *testing.T) {
 	finish := make(chan struct{})
 	srv := w.serveChat(t, finish, middleware.WithQuota(budget))
 	answer := follow(t, srv, http.MethodPost, "Idempotency-Key", "k")
+
 	start := time.Now()
 	require.NoError(t, w.locks.Close())
 	require.Less(t, time.Since(start), 5*time.Second)
+
 	close(finish)
 	answer()
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
@@ -295,6 +309,7 @@ func TestWarningsExplainACloseDuringAnAnswer(t *testing.T) {
 			{Feature: "replay", Cause: "result_lost"}, {Feature: "resume", Cause: "store_unavailable"}, {Feature: "quota", Cause: "charge_lost"},
 		})
 	}, testkit.LongTimeout, 10*time.Millisecond)
+
 	for _, warning := range guardtest.Of[lock.Degraded](&w.events) {
 		if text := warning.Err.Error(); strings.Contains(text, "_lost") || strings.Contains(text, "store_unavailable") {
 			assert.Contains(t, text, "call Close after")

@@ -116,6 +116,7 @@ func (s *service) startPod(redisAddr string, configure func(*pod)) func(user int
 	p.redis = opened(redislock.New(p.client))(s.t)
 	p.recorder = replay.New(p.redis, time.Hour)
 	configure(p)
+
 	caller := keyfuncs.Header("X-User")
 	guard := httplock.New(p.locks, caller,
 		middleware.WithOutageWait(5*time.Second), middleware.WithObserver(s.events.Observe),
@@ -149,6 +150,7 @@ func TestStallFailsNoRequestAndLosesNothing(t *testing.T) {
 			s, server := &service{t: t}, redistest.Start(t)
 			addr, configure := s.proxy(server.Addr()), start(s)
 			first, second := s.startPod(addr, configure), s.startPod(addr, configure)
+
 			keyed := sitetest.Set("Idempotency-Key", "k")
 			require.Equal(t, http.StatusOK, first(-1, keyed).StatusCode) // opens the connections
 			require.Equal(t, http.StatusOK, second(-2, keyed).StatusCode)
@@ -175,9 +177,11 @@ func TestStallFailsNoRequestAndLosesNothing(t *testing.T) {
 						assert.NoError(t, a.Err, "request %d of user %d", i, user)
 						assert.Equal(t, retry.Text, a.Text, "request %d of user %d", i, user)
 					}
+
 					_, id, _ := strings.Cut(retry.Text, "id: ")
 					id, _, _ = strings.Cut(id, "\n")
 					assert.Contains(t, second(user, sitetest.Set("Last-Event-ID", id)).Text, "[DONE]", "log of user %d", user)
+
 					var exceeded *quota.ExceededError
 					if _, err := budget.Reserve(t.Context(), fmt.Sprint(user), []quota.Limit{tokenLimit}, 10_001); assert.ErrorAs(t, err, &exceeded) {
 						assert.EqualValues(t, tokensPerRun, 10_000-exceeded.Left, "charge of user %d", user)
@@ -185,6 +189,7 @@ func TestStallFailsNoRequestAndLosesNothing(t *testing.T) {
 				})
 			}
 			clients.Wait()
+
 			for _, e := range guardtest.Of[lock.Denied](&s.events) {
 				t.Errorf("user %s, after %v: denied: %s: %v", e.Key, e.Wait, e.Reason, e.Err)
 			}
@@ -222,6 +227,7 @@ func TestBusyStoreRecoversFromAStall(t *testing.T) {
 		}
 		return func(p *pod) { p.locks = opened(redislock.NewQuorum(masters))(s.t) }
 	}
+
 	for name, start := range lockers {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -234,6 +240,7 @@ func TestBusyStoreRecoversFromAStall(t *testing.T) {
 				store = p.redis
 			}
 			pay := servePayments(t, p.locks, store, func(http.ResponseWriter, *http.Request) {})
+
 			var clients sync.WaitGroup
 			defer clients.Wait()
 			send := func(d time.Duration, check func(sitetest.Answer)) {
@@ -247,6 +254,7 @@ func TestBusyStoreRecoversFromAStall(t *testing.T) {
 
 			send(time.Second, mayFail) // opens the connections and loads the scripts
 			clients.Wait()
+
 			var before []int
 			for _, proxy := range s.proxies {
 				before = append(before, proxy.Received())

@@ -31,6 +31,7 @@ func TestOverloadOrOutage(t *testing.T) {
 	for _, locker := range slices.Concat(distributedLockers, []string{"redislock-cluster", "redsynclock-cluster"}) {
 		stores = append(stores, startStore(t, locker))
 	}
+
 	var lockers sync.WaitGroup // The pods use little CPU time, so the limit of t.Parallel need not apply.
 	defer lockers.Wait()
 	for _, store := range stores {
@@ -145,6 +146,7 @@ func (s *scene) hold(n int, pause time.Duration) (wait func() map[string]int) {
 		}
 		started.Wait()
 	}
+
 	return func() map[string]int {
 		counts := make(map[string]int)
 		for range cap(results) {
@@ -232,10 +234,12 @@ func silentStore(delay time.Duration, disturb func(*scene)) func(*scene) {
 		s.setRoundTrip(50 * time.Millisecond) // The last replies then arrive while other calls already wait.
 		s.requests.Go(func() { s.send("quick", 120, 4*time.Second, "plain") })
 		time.Sleep(time.Second)
+
 		s.silence()
 		disturb(s)
 		s.send("quick", 12, time.Second, guards...)
 		s.assertAllServed("new requests", s.wait())
+
 		s.WaitFor("reqlock: fallback started")
 		s.WaitFor("reqlock: backend unavailable")
 		if !s.sharded { // otherwise the handlers can be on any shard

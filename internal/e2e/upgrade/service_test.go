@@ -66,6 +66,7 @@ type response struct {
 func startService(t *testing.T, setup, firstBinary, secondBinary string) *service {
 	t.Helper()
 	s := &service{server: startServer(t, setup), runs: make(chan run, 16)}
+
 	work := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fence, err := strconv.ParseUint(r.Header.Get("Fence"), 10, 64)
 		assert.NoError(t, err)
@@ -85,6 +86,7 @@ func startService(t *testing.T, setup, firstBinary, secondBinary string) *servic
 		}
 	}))
 	t.Cleanup(work.Close)
+
 	start := func(binary string) string {
 		addr := s.addr
 		if setup == "slots" {
@@ -96,6 +98,7 @@ func startService(t *testing.T, setup, firstBinary, secondBinary string) *servic
 		return strings.TrimPrefix(proctest.Start(t, cmd).WaitFor("listening on "), "listening on ")
 	}
 	s.first, s.second = start(firstBinary), start(secondBinary)
+
 	if setup == "redislock" { // A pod subscribes on first use.
 		s.execute(t, s.first, request{path: "/join/warm-up"}, "{}")
 		s.execute(t, s.second, request{path: "/join/warm-up"}, "{}")
@@ -123,6 +126,7 @@ func fetch(t *testing.T, method, pod string, r request, progress io.Writer) <-ch
 	if r.header != nil {
 		req.Header = r.header
 	}
+
 	pending := make(chan response, 1)
 	go func() {
 		resp, err := http.DefaultClient.Do(req)
@@ -215,12 +219,14 @@ func startServer(t *testing.T, setup string) server {
 			return strings.Contains(zk.Command("mntr"), "zk_ephemerals_count\t0\n")
 		}}
 	}
+
 	isLock := func(name string) bool { return strings.HasSuffix(name, ":lock") }
 	if setup == "redsynclock" {
 		isLock = func(name string) bool {
 			return strings.HasPrefix(name, "reqlock:mutex:") && !strings.Contains(name, ":reqlock-")
 		}
 	}
+
 	redis := redistest.Start(t)
 	if setup == "slots" {
 		return server{addr: redis.Addr(), redis: redis, idle: func() bool { // Only the sessions remain.

@@ -86,6 +86,7 @@ var scenarios = []struct {
 func TestRollingUpgrade(t *testing.T) {
 	current, err := os.Executable()
 	require.NoError(t, err)
+
 	for i, release := range releases {
 		if !releasetest.InTier(release.commit) {
 			continue
@@ -199,6 +200,7 @@ func testReplay(t *testing.T, s *service) {
 	} {
 		r := request{path: "/replay/k?currency=eur", body: `{"amount":5}`, header: tt.header}
 		original := s.execute(t, s.first, r, tt.body)
+
 		retry := s.finished(t, send(t, s.second, r), http.StatusCreated)
 		assert.Equal(t, "true", retry.header.Get("Idempotency-Replayed"))
 		assertSameResponse(t, original, retry)
@@ -235,6 +237,7 @@ func testChangedEquality(t *testing.T, s *service) {
 			pending := send(t, s.first, r)
 			handler := s.started(t, pending)
 			s.finished(t, send(t, s.second, r), http.StatusConflict)
+
 			handler.body <- `{"paid":5}`
 			original := s.finished(t, pending, http.StatusCreated)
 			s.await(t, "the lock is released", s.idle)

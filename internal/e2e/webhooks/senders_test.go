@@ -70,6 +70,7 @@ func senders(t *testing.T, locks lock.Locker) []sender {
 		return events
 	}
 	b64 := base64.StdEncoding.EncodeToString
+
 	return []sender{{
 		name: "Stripe", eventID: keyfuncs.JSON("id"), retries: true,
 		events: each(jsonType+"Stripe-Signature: t=170000000{n}\n\n"+`{"id":"evt_{v}","object":"event","data":{"object":{"id":"pi_1"}},"pending_webhooks":{n}}`, "1", "2"),
@@ -166,6 +167,7 @@ func (s sender) deliver(h http.Handler, event, attempt string, signed bool) *htt
 	if signed {
 		body = s.sign(header, body)
 	}
+
 	w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body))
 	r.Header = header
 	h.ServeHTTP(w, r)
@@ -185,6 +187,7 @@ func TestEachEventOfASenderRunsUntilItSucceeds(t *testing.T) {
 				}
 				_, _ = io.WriteString(w, []string{"fail", "success"}[min(runs, 2)-1])
 			})
+
 			for _, event := range s.events {
 				runs = 0
 				require.Equal(t, http.StatusUnauthorized, s.deliver(h, event, "0", false).Code)
@@ -203,6 +206,7 @@ func TestOutageEndsWithinTheSendersTimeout(t *testing.T) {
 	server := redistest.Start(t)
 	locks := sitetest.OpenLocks(t, server)
 	server.Kill()
+
 	var deliveries sync.WaitGroup
 	for _, s := range senders(t, locks) {
 		if s.timeout == 0 {
@@ -227,6 +231,7 @@ func TestGuideHasTheTestedSenders(t *testing.T) {
 	source, err := os.ReadFile("senders_test.go")
 	require.NoError(t, err)
 	short := strings.NewReplacer("keyfuncs.", "", "middleware.", "", " * ", "*").Replace(string(source))
+
 	for _, s := range senders(t, memlock.New()) {
 		_, tested, _ := strings.Cut(short, `name: "`+s.name)
 		tested, _, _ = strings.Cut(tested, "events:")

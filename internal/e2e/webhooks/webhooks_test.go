@@ -65,10 +65,12 @@ func (rc *receiver) start(t *testing.T, newGuard func() (*middleware.Guard, erro
 			w.WriteHeader(http.StatusOK)
 		}
 	}
+
 	first, err := newGuard()
 	require.NoError(t, err)
 	second, err := newGuard()
 	require.NoError(t, err)
+
 	gin.SetMode(gin.TestMode)
 	router := gin.New()
 	router.POST("/", ginlock.Wrap(second), gin.WrapF(handle))
@@ -86,6 +88,7 @@ func (rc *receiver) deliver(t *testing.T, secret *standardwebhooks.Webhook, e ev
 	signedAt := time.Now().Add(-time.Duration(n) * time.Second)
 	signature, err := secret.Sign(e.ID, signedAt, body)
 	assert.NoError(t, err)
+
 	a := sitetest.Post(http.DefaultClient, rc.urls[n%2], sitetest.Body(string(body)),
 		sitetest.Set("Webhook-Id", e.ID), sitetest.Set("Webhook-Timestamp", fmt.Sprint(signedAt.Unix())), sitetest.Set("Webhook-Signature", signature))
 	if a.Response == nil {
@@ -104,6 +107,7 @@ func TestEventIsProcessedOnceOnRedis(t *testing.T) {
 		counts[id] += n
 		return counts[id]
 	}
+
 	rc := &receiver{processed: func(id string) int { return add(id, 0) }}
 	rc.start(t, func() (*middleware.Guard, error) { return newGuard(sitetest.OpenLocks(t, server), secret) },
 		func(_ context.Context, e event) error {
@@ -111,6 +115,7 @@ func TestEventIsProcessedOnceOnRedis(t *testing.T) {
 			add(e.ID, 1)
 			return nil
 		})
+
 	rc.requireProcessedOnce(t, secret)
 }
 
@@ -119,6 +124,7 @@ func TestEventIsProcessedOnceInAPostgreSQLTransaction(t *testing.T) {
 	pool := pgtest.Pool(t, db)
 	require.NoError(t, pglock.Migrate(t.Context(), pool))
 	pgtest.Exec(t, db, "CREATE TABLE events (id text)")
+
 	rc := &receiver{processed: func(id string) (n int) {
 		assert.NoError(t, pool.QueryRow(t.Context(), "SELECT count(*) FROM events WHERE id = $1", id).Scan(&n))
 		return n
@@ -143,6 +149,7 @@ func TestEventIsProcessedOnceInAPostgreSQLTransaction(t *testing.T) {
 		}
 		return err
 	})
+
 	rc.requireProcessedOnce(t, secret)
 
 	require.Zero(t, rc.deliver(t, secret, event{ID: "committed", Fail: "after the commit"}))
@@ -159,8 +166,10 @@ func (rc *receiver) requireProcessedOnce(t *testing.T, secret *standardwebhooks.
 			require.Equal(t, 1, rc.processed(e.ID))
 		}
 	}
+
 	t.Run("signed again", func(t *testing.T) { repeat(t, event{ID: t.Name()}, 0) })
 	t.Run("changed attempt counter", func(t *testing.T) { repeat(t, event{ID: t.Name()}, 1) })
+
 	t.Run("concurrent", func(t *testing.T) {
 		var senders sync.WaitGroup
 		for attempt := range 20 {
@@ -175,6 +184,7 @@ func (rc *receiver) requireProcessedOnce(t *testing.T, secret *standardwebhooks.
 		senders.Wait()
 		require.Equal(t, 1, rc.processed(t.Name()))
 	})
+
 	for fail, status := range map[string]int{"400": 400, "500": 500, "panic": 0} {
 		t.Run("after "+fail, func(t *testing.T) {
 			for range rc.urls {
@@ -183,6 +193,7 @@ func (rc *receiver) requireProcessedOnce(t *testing.T, secret *standardwebhooks.
 			repeat(t, event{ID: t.Name()}, 1)
 		})
 	}
+
 	t.Run("wrong secret", func(t *testing.T) {
 		forge := func() {
 			for range rc.urls {

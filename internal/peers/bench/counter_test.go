@@ -19,6 +19,7 @@ func TestSplitCommandIsCountedOnce(t *testing.T) {
 		"*1\r\n$4\r\nping\r\n" +
 		"*2\r\n$3\r\nget\r\n$12\r\n$3\r\nSET\r\n*1\n\r\n" +
 		"*3\r\n$6\r\nclient\r\n$7\r\nsetinfo\r\n$0\r\n\r\n"
+
 	for size := 1; size <= len(sent); size++ {
 		var counter commandCounter
 		parser := commandParser{counter: &counter}
@@ -38,6 +39,7 @@ func TestCounterAgreesWithRedis(t *testing.T) {
 	srv, err := connect(ctx, addr)
 	require.NoError(t, err)
 	defer srv.close()
+
 	large := strings.Repeat("*1\r\n", 100_000)
 	for _, c := range []struct {
 		name string
@@ -49,6 +51,7 @@ func TestCounterAgreesWithRedis(t *testing.T) {
 			require.NoError(t, client.Set(ctx, "key", large, 0).Err())
 			require.NoError(t, client.Get(ctx, "key").Err())
 			require.NoError(t, client.Ping(ctx).Err())
+
 			_, err := client.Pipelined(ctx, func(p redis.Pipeliner) error {
 				for range 1000 {
 					p.Get(ctx, "none")
@@ -56,6 +59,7 @@ func TestCounterAgreesWithRedis(t *testing.T) {
 				return nil
 			})
 			require.ErrorIs(t, err, redis.Nil)
+
 			inbox := client.Subscribe(ctx, "inbox")
 			t.Cleanup(func() { _ = inbox.Close() })
 			_, err = inbox.Receive(ctx)
@@ -68,6 +72,7 @@ func TestCounterAgreesWithRedis(t *testing.T) {
 			require.NoError(t, client.Do(ctx, client.B().Set().Key("key").Value(large).Build()).Error())
 			require.NoError(t, client.Do(ctx, client.B().Get().Key("key").Build()).Error())
 			require.NoError(t, client.Do(ctx, client.B().Ping().Build()).Error())
+
 			var many rueidis.Commands
 			for range 1001 {
 				many = append(many, client.B().Get().Key("none").Build())

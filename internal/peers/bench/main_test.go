@@ -57,6 +57,7 @@ func TestMarkdownHasOnlyTheSelectedScenariosAndPeers(t *testing.T) {
 	server := redistest.Start(t)
 	p := start(t, "-quick", "-markdown", "-scenario", "d,g", "-only", "reqlock,redsync", "-redis", server.Addr())
 	require.Zero(t, wait(t, p))
+
 	for scenario, headings := range map[string][]string{
 		"d": {"mean", "× best", "p50", "p99", "max", "hand-offs"},
 		"g": {"waiter", "× best", "to begin with", "pings/s", "holder"},
@@ -70,6 +71,7 @@ func TestMarkdownHasOnlyTheSelectedScenariosAndPeers(t *testing.T) {
 			assert.Len(t, lines[2+i][1:], len(headings))
 		}
 	}
+
 	assert.NotContains(t, p.Output(), "\n(a)")
 	assert.NotContains(t, p.Output(), "rueidislock")
 	assert.Empty(t, slices.DeleteFunc(server.Keys("*"), func(key string) bool {
@@ -91,6 +93,7 @@ func TestHTTPScenario(t *testing.T) {
 func TestPairsComparesEachPeerWithTheBaselines(t *testing.T) {
 	p := start(t, "-quick", "-pairs", "-markdown", "-only", "reqlock,redsync")
 	require.Zero(t, wait(t, p))
+
 	var lines [][]string
 	for line := range strings.Lines(p.Output()) {
 		if strings.HasPrefix(line, "| ") { // skips the separator and log lines
@@ -118,6 +121,7 @@ func TestPairsComparesEachPeerWithTheBaselines(t *testing.T) {
 func TestInvalidArgumentsAreReported(t *testing.T) {
 	closed := redistest.Start(t)
 	closed.Kill()
+
 	for _, c := range []struct{ args, want string }{
 		{"-scenario a,x", `unknown name "x"; valid names are a,b,c,d,e,f,g`},
 		{"-only bsm", `unknown name "bsm"; valid names are reqlock,singleshard,redsynclock,redsync,bsm/redislock,rueidislock`},

@@ -39,6 +39,7 @@ func TestLostLockCancelsItsContext(t *testing.T) {
 			held, unlock, err := l.Lock(t.Context(), "key")
 			require.NoError(t, err)
 			require.NoError(t, held.Err())
+
 			require.NoError(t, server.Client().FlushAll(t.Context()).Err())
 			select {
 			case <-held.Done():

@@ -22,6 +22,7 @@ func TestEachLockScenarioPrintsItsTable(t *testing.T) {
 	require.Zero(t, wait(t, p))
 	assert.NotContains(t, p.Output(), "ERROR")
 	assert.Regexp(t, `reqlock, singleshard, redsynclock, redsync v\S+, bsm/redislock v\S+, rueidislock v\S+, on go-redis v\S+; \d+ cores, go\S+ \S+, Redis \d\S+; quick: .+\n`, p.Output())
+
 	all := []string{"reqlock", "singleshard", "redsynclock", "redsync", "bsm/redislock", "rueidislock"}
 	limited := append(slices.Clone(all), "sync.Mutex")
 	for _, c := range []struct {
@@ -75,9 +76,11 @@ func TestNoProcessRemainsAfterASignal(t *testing.T) {
 				args, all = append(args, "-redis", server.Addr()), 3
 				working = func() bool { return len(server.Keys("reqlock:{bench:*:0}:lock")) == 1 }
 			}
+
 			p := start(t, args...)
 			group := p.Pid()
 			require.Eventually(t, func() bool { return members(t, group) == all && working() }, 20*time.Second, 10*time.Millisecond)
+
 			to := group
 			if c.group {
 				to = -group

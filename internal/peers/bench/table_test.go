@@ -26,6 +26,7 @@ func TestTable(t *testing.T) {
 	lines := tabulate(tableTest.scenario, tableTest.rows)
 	writeText(&text, lines)
 	writeMarkdown(&markdown, lines)
+
 	assert.Equal(t, strings.TrimPrefix(`
                  rate  × best  × limit  gap  × best  max
   reqlock          60    1.50     0.75  0.5       ∞    7

@@ -43,6 +43,7 @@ func TestLeasesCountsLostLocksAndFailures(t *testing.T) {
 		}
 		return ctx, unlocked, nil
 	})
+
 	w := newWorker(task{Name: "k", Keys: 8, Goroutines: 3, Timeout: time.Minute}, l, "go", "go", "end")
 	w.leases()
 	assert.Equal(t, 2, w.report.Lost)
@@ -65,6 +66,7 @@ func TestCrowdDoesNotCountTimeoutsAsFailures(t *testing.T) {
 		<-ctx.Done()
 		return nil, nil, ctx.Err()
 	})
+
 	w := newWorker(task{Goroutines: 5, Time: 100 * time.Millisecond}, l, "go")
 	w.crowd()
 	assert.Len(t, w.report.Holds, 2)

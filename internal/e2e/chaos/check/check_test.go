@@ -87,6 +87,7 @@ func TestChecks(t *testing.T) {
 		return runs(history.Slots, append(slices.Clone(full), other)...)
 	}
 	successor := run(2, 2000*ms, 4000*ms)
+
 	for _, tt := range []struct {
 		check, name         string
 		history             history.History
