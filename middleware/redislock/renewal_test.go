@@ -170,3 +170,17 @@ func TestDeadHolderBlocksItsKeyForTheTTL(t *testing.T) {
 		require.Greater(t, next.Fence(), lease.Fence())
 	})
 }
+
+func TestInterruptReachesAHolderWhoseRepliesAreLate(t *testing.T) {
+	onEachTopology(t, func(t *testing.T, q fakes) {
+		lease := acquire(t, q.open(), "key", lock.Options{TTL: lock.DefaultTTL})
+		q.each(func(f *fake) { f.link.Delay(latency, 1500*time.Millisecond) })
+
+		held, err := q.peer().Interrupt(t.Context(), "key")
+		require.NoError(t, err)
+		require.True(t, held)
+
+		time.Sleep(lock.DefaultTTL)
+		assert.ErrorIs(t, context.Cause(lease.Context()), lock.ErrInterrupted)
+	})
+}

@@ -136,7 +136,12 @@ func (b *backend) Wait(ctx context.Context, _ string, step int, last time.Time) 
 }
 
 func (b *backend) Extend(ctx context.Context, c lockcore.Claim) error {
+	start := time.Now()
 	err := b.renew(ctx, c)
+	if err == nil && b.tooSlowToReadMarker(c, time.Since(start)) {
+		go b.extendMarker(c)
+	}
+
 	lost := b.servers.blockedBy(countVotes(err).taken)
 	if !lost {
 		return err
@@ -312,27 +317,6 @@ func (b *backend) Holder(ctx context.Context, key string) (holder string, err er
 		}
 	}
 	return holder, err
-}
-
-// Interrupt sets a marker that is named after the token, so that it cannot stop
-// a later holder. The marker lasts for the rest of the current TTL, in which
-// the holder must renew.
-func (b *backend) Interrupt(ctx context.Context, key, token string) error {
-	mutex := b.names.mutex(key)
-	marker := b.names.interrupt(token)
-	_, err := callAll(b.servers, func(srv *server) (any, error) {
-		left, err := srv.do(ctx, mutex, redis.NewCmd(ctx, "pttl", mutex)).Int64()
-		if err != nil || left <= 0 {
-			return nil, err
-		}
-		return srv.do(ctx, marker, redis.NewCmd(ctx, "set", marker, "1", "px", left)).Result()
-	})
-	return err
-}
-
-func (b *backend) Interrupted(ctx context.Context, c lockcore.Claim) (bool, error) {
-	markers, err := b.get(ctx, b.names.interrupt(c.Token))
-	return len(markers) > 0, err
 }
 
 // get returns the values of a Redis key on the servers that have it.
