@@ -231,9 +231,14 @@ func (s *resumable) checkStop(ctx context.Context, claimed bool) error {
 // connection of w until ctx ends. A leader needs that writer too, because a private response
 // bypasses the Sharer.
 func (s *resumable) attach(ctx context.Context, w http.ResponseWriter) http.ResponseWriter {
-	if s == nil || s.log == nil {
+	if s == nil {
 		return w
 	}
+	s.message.MarkRunning()
+	if s.log == nil {
+		return w
+	}
+
 	s.state = streamLogging
 	modelapi.TapFrom(s.ctx).DisableProxyBuffering()
 	s.writer, w = detach.NewWriter(ctx, w)

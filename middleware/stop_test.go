@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -21,7 +22,9 @@ import (
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/resume"
+	"github.com/reqlock/reqlock/middleware/slots"
 )
 
 // newStopGuard returns a guard whose key is the same for all callers. store can differ from locks.
@@ -165,4 +168,46 @@ func TestNamedStopDuringAnOutageReachesOnlyItsOwnPod(t *testing.T) {
 		<-ctx.Done()
 	}))
 	assert.Contains(t, guardtest.Of[lock.Unprotected](&seen), lock.Unprotected{Feature: "resume", Cause: "stop_unchecked"})
+}
+
+// A message that waits for a slot leaves no record, so only the stored Stop can reject its retry.
+func TestNamedStopBeforeTheHandlerSucceedsOnlyIfItIsStored(t *testing.T) {
+	for name, c := range map[string]struct {
+		outageWait time.Duration
+		stop       string
+		retry      int
+	}{
+		"without a wait":      {0, string(middleware.Unavailable), http.StatusOK},
+		"with WithOutageWait": {time.Minute, `{"stopped":true}`, http.StatusConflict},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				link := bubble.NewStore(t, bubble.Single).NewLink()
+				store, err := redislock.New(link.Client(), redislock.WithObserver(new(guardtest.Events).Observe))
+				require.NoError(t, err)
+				defer store.Close()
+				locks := memlock.New()
+				pool, err := slots.New(locks, slots.Config{Name: "model", Size: 1, Wait: time.Minute})
+				require.NoError(t, err)
+				g := newStopGuard(t, locks, store, middleware.WithSlots(pool, keyfuncs.Header("X-User")), middleware.WithOutageWait(c.outageWait))
+
+				slot, err := pool.Acquire(t.Context(), "other")
+				require.NoError(t, err)
+				waiting := make(chan int, 1)
+				go func() { waiting <- sendMessage(g, "m", doNothing) }()
+				time.Sleep(time.Second)
+
+				const outage = 2 * lock.DefaultTTL // Redis forgets that the message has held its key.
+				link.Refuse()
+				link.Cut()
+				time.AfterFunc(outage, link.Resume)
+				assert.Contains(t, sendStop(g, "ann", "message=m").Body.String(), c.stop)
+				assert.Equal(t, http.StatusConflict, <-waiting)
+
+				slot.Release()
+				time.Sleep(2 * outage)
+				assert.Equal(t, c.retry, sendMessage(g, "m", doNothing))
+			})
+		})
+	}
 }
