@@ -128,7 +128,7 @@ func (s *simulation) roundTrip(c sender, req *http.Request, resp *response) {
 
 	s.locked(func() {
 		s.logf("%s receives %+v, error %v", name, *resp, err)
-		if resp.reason == "unavailable" && c.timeout == 0 { // an outer deadline can have the same reason
+		if resp.reason == "unavailable" && !s.deadlineEnded(c.message, start) {
 			s.checkOutage(c.message, p, start)
 		}
 		switch {

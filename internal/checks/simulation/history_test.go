@@ -1,6 +1,7 @@
 package simulation_test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -57,7 +58,14 @@ type visit struct {
 	pod           *pod
 	message       *message // nil for a Stop or a resume
 	arrived, left time.Time
-	lost          bool // whether the Locker has reported the loss of the request's lease
+	deadline      time.Time // the outer deadline, or zero
+	lost          bool      // whether the Locker has reported the loss of the request's lease
+}
+
+// timedOut reports whether the request has reached its outer deadline.
+func (v *visit) timedOut() bool {
+	end := cmp.Or(v.left, time.Now())
+	return !v.deadline.IsZero() && !v.deadline.After(end)
 }
 
 type visitKey struct{}

@@ -42,6 +42,14 @@ func (s *simulation) checkReuse(m *message) {
 	}
 }
 
+// deadlineEnded reports whether an outer deadline has cancelled a request of m since a given time.
+// That request is rejected as "unavailable", and so are its followers. The caller holds the mutex.
+func (s *simulation) deadlineEnded(m *message, since time.Time) bool {
+	return slices.ContainsFunc(s.visits, func(v *visit) bool {
+		return v.message == m && v.timedOut() && !v.deadline.Before(since)
+	})
+}
+
 // checkOutage checks that a fault explains the reason "unavailable" of a request that was sent to p.
 // A follower also gets the denial of its leader on another pod. The caller holds the mutex.
 func (s *simulation) checkOutage(m *message, p *pod, sent time.Time) {

@@ -116,6 +116,7 @@ func (s *simulation) outerMiddleware(p *pod, next http.Handler) http.Handler {
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithTimeout(ctx, timeout)
 			defer cancel()
+			s.locked(func() { v.deadline, _ = ctx.Deadline() })
 		}
 
 		next.ServeHTTP(w, r.WithContext(ctx))
