@@ -6,6 +6,8 @@
 //	// One lock for each session of each user.
 //	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
 //
+// Code without a request, such as a job, gets the same key from [Key].
+//
 // # Choosing a key
 //
 // The key should name exactly the thing that two requests must not change concurrently.

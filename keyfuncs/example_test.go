@@ -36,6 +36,18 @@ func ExampleJoin() {
 	// a%3Ab:c <nil>
 }
 
+func ExampleKey() {
+	// The key of Join(Const("order"), PathValue("order")) for order 42.
+	fmt.Println(keyfuncs.Key("order", "42"))
+
+	// The key of a nested Join.
+	fmt.Println(keyfuncs.Key("u1", keyfuncs.Key("chat", "7")))
+
+	// Output:
+	// order:42
+	// u1:chat%3A7
+}
+
 // Users are identified by their ID, and programs by their token. The namespaces prevent a token
 // from colliding with a user ID.
 func ExampleFirstOf() {

@@ -163,6 +163,25 @@ func Join(parts ...Func) Func {
 	}
 }
 
+// Key returns the key that [Join] gives for these values, for code that has no request. With it,
+// a job can lock the same key as a route. For a nested Join, nest the calls of Key.
+//
+// If there are no values, or if a value is empty, Key returns "". Every Locker rejects that key.
+func Key(values ...string) string {
+	if slices.Contains(values, "") {
+		return ""
+	}
+
+	var key []byte
+	for i, value := range values {
+		if i > 0 {
+			key = append(key, ':')
+		}
+		key = appendEscaped(key, value)
+	}
+	return string(key)
+}
+
 // appendEscaped appends s with its colons and percent signs escaped. The encoding is
 // reversible, so two lists of values never share a key.
 func appendEscaped(key []byte, s string) []byte {

@@ -203,6 +203,34 @@ func TestJoinIsReversible(t *testing.T) {
 	})
 }
 
+// drawKey returns a Join of random values and nested Joins, and the Key of the same values.
+func drawKey(t *rapid.T, depth int) (keyfuncs.Func, string) {
+	values := rapid.OneOf(escapeLikeParts(), rapid.SliceOfN(rapid.String(), 1, 4)).Draw(t, "values")
+	parts := make([]keyfuncs.Func, len(values))
+	for i := range values {
+		parts[i] = value(values[i])
+		if depth > 0 && rapid.Bool().Draw(t, "nested") {
+			parts[i], values[i] = drawKey(t, depth-1)
+		}
+	}
+	return keyfuncs.Join(parts...), keyfuncs.Key(values...)
+}
+
+func TestKeyEqualsJoin(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		join, key := drawKey(t, 2)
+
+		joined, err := join(request())
+		assert.Equal(t, joined, key)
+		assert.Equal(t, key == "", errors.Is(err, keyfuncs.ErrMissing))
+	})
+}
+
+func TestKeyIsEmptyIfAValueIsMissing(t *testing.T) {
+	assert.Empty(t, keyfuncs.Key())
+	assert.Empty(t, keyfuncs.Key("order", ""))
+}
+
 func TestFirstOf(t *testing.T) {
 	broken := errors.New("session store is down")
 	header, query := keyfuncs.Header("X-User-ID"), keyfuncs.Query("user")
