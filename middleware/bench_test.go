@@ -8,8 +8,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
 // BenchmarkServe measures the overhead of a Guard without the cost of its Locker.
@@ -25,6 +29,45 @@ func BenchmarkServe(b *testing.B) {
 				}
 			}))
 			mustFetch(b, srv)
+		})
+	}
+}
+
+// BenchmarkDetach measures the overhead of WithDetach without the cost of a Locker.
+func BenchmarkDetach(b *testing.B) {
+	next := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { write(w, "paid") })
+	for _, limit := range []time.Duration{0, time.Minute} {
+		b.Run(limit.String(), func(b *testing.B) {
+			g := newGuard(b, &stub{}, middleware.WithDetach(limit))
+			r := request(b, http.MethodPost, "/")
+			w := nopWriter{make(http.Header)}
+
+			b.ReportAllocs()
+			for b.Loop() {
+				g.Serve(w, r, next)
+			}
+		})
+	}
+}
+
+// BenchmarkDetachCommands counts the Redis commands of a request with and without WithDetach.
+func BenchmarkDetachCommands(b *testing.B) {
+	server := redistest.Start(b)
+	locks, err := redsynclock.New(server.Client())
+	require.NoError(b, err)
+	defer locks.Close()
+
+	for _, limit := range []time.Duration{0, time.Minute} {
+		b.Run(limit.String(), func(b *testing.B) {
+			g := newGuard(b, locks, middleware.WithDetach(limit))
+			send(b, g, nothing) // opens the connections and loads the scripts
+
+			monitor := server.Monitor(b)
+			for b.Loop() {
+				require.Equal(b, http.StatusOK, send(b, g, nothing).Code)
+			}
+			commands := monitor.Stop().TopLevel().WithoutSetUp()
+			b.ReportMetric(float64(len(commands))/float64(b.N), "commands/op")
 		})
 	}
 }

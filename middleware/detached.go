@@ -6,9 +6,61 @@ import (
 	"sync"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/response/detach"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 )
+
+// WithDetach lets a handler that has started continue for up to limit after its client has
+// disconnected. With the default, 0, a disconnect cancels the handler's context immediately.
+//
+// On a double click, a browser drops its first request. That can cancel a handler after it has
+// charged a card and before it has marked the order as paid, so the second request charges again.
+// With this option, the handler keeps its context and its key until the limit. Its writes succeed,
+// and are discarded. If the guard notices the disconnect before the handler starts, the handler
+// does not run, except with [WithResume].
+//
+// Put the option on the outermost guard. Do not use it if clients disconnect in order to stop
+// the handler, as some chat pages do.
+//
+// A crash, a lost lease, an interrupt and [WithMaxHold] can still stop a handler between two steps.
+// So can an outer timeout while the client is connected. A payment therefore also needs a
+// transaction, or the provider's idempotency key.
+//
+// If [WithReplay] or WithResume of the same guard has its own limit, the longest limit applies. If
+// outer middleware cancels the request's context without a cause, that counts as a disconnect.
+func WithDetach(limit time.Duration) Option {
+	return base.Option(checkDuration("WithDetach", limit), func(c *config) { c.detach = limit })
+}
+
+// detachHandler applies WithDetach to a handler that is about to start. It returns a denial if the
+// request has already been cancelled.
+func (req *request) detachHandler() error {
+	if req.guard.detach == 0 {
+		return nil
+	}
+	if disconnectCancelsOuter(req.r.Context()) {
+		req.guard.problems.Report(req.ctx, innerDetach, nil)
+	}
+	if req.outer != nil { // Only the guard that holds the key can detach the handler.
+		return nil
+	}
+
+	if req.stream == nil { // acquire has done it for a stream
+		req.surviveDisconnect()
+	}
+	if req.ctx.Err() != nil {
+		return denyCancelled(req.ctx)
+	}
+
+	req.detachedWriter, req.w = detach.NewWriter(req.ctx, req.w)
+	return nil
+}
+
+// hidWriteError reports whether WithDetach has discarded a part of the response.
+func (req *request) hidWriteError() bool {
+	return req.detachedWriter != nil && req.detachedWriter.Unsent()
+}
 
 // detached is a request's context that, after begin, outlives a client disconnect for a
 // limited time. Any other cancellation takes effect immediately.
@@ -25,9 +77,10 @@ type detached struct {
 }
 
 // detachLimit returns the time for which the handler may continue without clients.
-func (req *request) detachLimit() (limit time.Duration) {
+func (req *request) detachLimit() time.Duration {
+	limit := req.guard.detach
 	if req.entry != nil {
-		limit = req.entry.detach
+		limit = max(limit, req.entry.detach)
 	}
 	if req.stream != nil {
 		limit = max(limit, req.guard.resumer.Detach())
@@ -71,9 +124,9 @@ func (d *detached) parentDone() {
 	})
 }
 
-// surviveDisconnect lets the handler continue without its client from now on, because
-// a retry or a resumed client will collect the response.
+// surviveDisconnect lets the handler continue without its client from now on, for up to detachLimit.
 func (req *request) surviveDisconnect() {
+	req.scope.detached = req.detachLimit() > 0
 	if req.run != nil {
 		req.run.Recorded()
 	} else if req.detached != nil {

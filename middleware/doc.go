@@ -19,7 +19,7 @@
 // # Options
 //
 //   - Waiting for the key: [WithWait], [WithMaxQueue], [WithInterrupt].
-//   - Holding the key: [WithTTL], [WithMaxHold].
+//   - Holding the key: [WithTTL], [WithMaxHold], [WithDetach].
 //   - Selecting requests: [WithSkip], [WithVerify].
 //   - Duplicates, retries and reloads: [WithJoin], [WithReplay], [WithResume].
 //   - Comparing requests: [WithCaller], [WithIgnoredHeaders], [WithFingerprint].
@@ -45,7 +45,8 @@
 //  8. Claim (WithReplay): record that the handler is about to run.
 //  9. Reserve ([WithQuota]): take the estimated cost from the budget.
 //  10. Run the handler. Its context is cancelled when the lease is lost, interrupted
-//     or held past [WithMaxHold]. [lock.From] returns the lease and its fence.
+//     or held past [WithMaxHold], and by default after a disconnect ([WithDetach]).
+//     [lock.From] returns the lease and its fence.
 //  11. Release the slot, settle the quota, end the log, store the response and release
 //     the key. This also happens after a panic, a hijack or a disconnect.
 //

@@ -81,7 +81,7 @@ func (g *Guard) Interrupt(ctx context.Context, key string) (bool, error) {
 // has written the response. next runs on the caller's goroutine.
 //
 // next receives the lease's context, and a ResponseWriter with the optional
-// interfaces of w, such as [http.Flusher] and [http.Hijacker]. With [WithJoin],
+// interfaces of w, such as [http.Flusher] and [http.Hijacker]. With [WithDetach], [WithJoin],
 // [WithReplay], [WithResume] or a token quota, http.CloseNotifier is not available.
 // With WithJoin, a disconnect cancels the context only when the last client has left.
 //
@@ -226,6 +226,9 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 		return req.reject(err)
 	}
 	if err := req.confirmSlot(); err != nil {
+		return req.reject(err)
+	}
+	if err := req.detachHandler(); err != nil {
 		return req.reject(err)
 	}
 

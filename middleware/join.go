@@ -84,7 +84,7 @@ type Call struct {
 	Work   string        // value that equal requests share
 	TTL    time.Duration // TTL of the lease
 	Until  time.Time     // deadline for the leader's handler to start
-	Detach time.Duration // time for which a recorded handler continues without clients
+	Detach time.Duration // time for which the handler continues without clients, after Run.Recorded
 	Joined func()        // callback before a follower's response starts
 	Lead   func(w http.ResponseWriter, r *http.Request, run Run) error
 }
@@ -95,7 +95,8 @@ type Run interface {
 	Except() []string
 	// Started reports that the leader holds the key.
 	Started()
-	// Recorded reports that the response will be recorded, so Call.Detach applies.
+	// Recorded reports that Call.Detach applies from now on, for example because the response
+	// will be recorded.
 	Recorded()
 	// Stopped reports that the handler's context has ended. No new follower may join.
 	Stopped()

@@ -24,6 +24,7 @@ type scope struct {
 	lease lock.Lease // nil unless this guard has acquired the key
 
 	shared    bool        // whether the response goes through a Sharer
+	detached  bool        // whether the handler continues after a disconnect
 	holdsSlot atomic.Bool // whether the request has a slot of the guard's pool
 	released  atomic.Bool // whether the release of lease has started
 
@@ -201,6 +202,18 @@ func (g *Guard) mayLog(ctx context.Context) bool {
 // inShared reports whether a Sharer delivers the response that is written under ctx.
 func inShared(ctx context.Context) bool {
 	return findScope(ctx, func(s *scope) bool { return s.shared }) != nil
+}
+
+// disconnectCancelsOuter reports whether a disconnect would cancel an outer guard. Only the outermost
+// guard matters, because the other guards derive their contexts from it.
+func disconnectCancelsOuter(ctx context.Context) bool {
+	outermost := findScope(ctx, func(s *scope) bool { return s.Context.Value(scopeKey{}) == nil })
+	if outermost == nil {
+		return false
+	}
+
+	cancellable := outermost.Done() != nil // false behind middleware that uses context.WithoutCancel
+	return cancellable && !outermost.detached
 }
 
 // chargedByOuter reports whether an outer guard has the same Budget.

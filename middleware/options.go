@@ -20,6 +20,7 @@ type Option func(*config) error
 type config struct {
 	acquire       lock.Options
 	maxHold       time.Duration
+	detach        time.Duration
 	outageWait    time.Duration
 	grace         time.Duration // argument of WithInterrupt
 	fallbackLocks lock.Locker
@@ -99,13 +100,7 @@ func WithWait(d time.Duration) Option {
 //
 // Leases are not renewed during an outage, so keep d below two thirds of [WithTTL].
 func WithOutageWait(d time.Duration) Option {
-	var err error
-	if d < 0 {
-		err = fmt.Errorf("middleware: WithOutageWait: %v: must not be negative", d)
-	} else if d > 0 && d < time.Millisecond {
-		err = fmt.Errorf("middleware: WithOutageWait: %v is less than a millisecond: is the unit missing?", d)
-	}
-	return base.Option(err, func(c *config) { c.outageWait = d })
+	return base.Option(checkDuration("WithOutageWait", d), func(c *config) { c.outageWait = d })
 }
 
 // WithMaxQueue sets how many requests of this process can wait for one key. Further
@@ -199,6 +194,17 @@ func WithRoute(name string) Option {
 func checked(name string, o lock.Options) error {
 	if err := o.Check(); err != nil {
 		return fmt.Errorf("middleware: %s: %w", name, err)
+	}
+	return nil
+}
+
+// checkDuration accepts 0, and durations of at least a millisecond.
+func checkDuration(name string, d time.Duration) error {
+	switch {
+	case d < 0:
+		return fmt.Errorf("middleware: %s: %v: must not be negative", name, d)
+	case d > 0 && d < time.Millisecond:
+		return fmt.Errorf("middleware: %s: %v is less than a millisecond: is the unit missing?", name, d)
 	}
 	return nil
 }

@@ -43,6 +43,8 @@ func TestNewGuardRejectsInvalidArguments(t *testing.T) {
 		{"TTL too long", memlock.New(), user, middleware.WithTTL(lock.MaxTTL + 1), "WithTTL: lock: TTL of 24h0m0.000000001s"},
 		{"wait without a unit", memlock.New(), user, middleware.WithWait(3), "WithWait: lock: Wait of 3ns is less than a millisecond: is the unit missing?"},
 		{"hold without a unit", memlock.New(), user, middleware.WithMaxHold(30), "WithMaxHold: 30ns is less than any handler takes: is the unit missing?"},
+		{"negative detach limit", memlock.New(), user, middleware.WithDetach(-time.Second), "WithDetach: -1s: must not be negative"},
+		{"detach limit without a unit", memlock.New(), user, middleware.WithDetach(30), "WithDetach: 30ns is less than a millisecond: is the unit missing?"},
 		{"nil skip", memlock.New(), user, middleware.WithSkip(nil), "WithSkip: the function is nil"},
 		{"nil deny", memlock.New(), user, middleware.WithDeny(nil), "WithDeny: the function is nil"},
 		{"nil Sharer", memlock.New(), user, middleware.WithJoin(nil), "WithJoin: the Sharer is nil"},

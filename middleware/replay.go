@@ -38,7 +38,8 @@ import (
 // guard had stopped the running handler.
 //
 // If an outer guard holds the same key, only the outermost guard with this option records.
-// A disconnect then cancels the handler, unless the guard that holds the key has the option.
+// A disconnect then cancels the handler, unless the guard that holds the key has this option
+// or [WithDetach].
 func WithReplay(r Recorder) Option {
 	return base.Option(required("WithReplay: the Recorder", r), func(c *config) {
 		if preset, ok := r.(optional.PresetRecorder); ok {
@@ -271,7 +272,8 @@ func (req *request) claimRecord() (out outcome, done bool) {
 			req.claim, err = req.sendClaim()
 		}
 	}
-	if req.claim != nil && req.stream == nil { // acquire has done it for a stream
+	detachesAtClaim := req.stream == nil && req.guard.detach == 0 // otherwise in acquire or detachHandler
+	if req.claim != nil && detachesAtClaim {
 		req.surviveDisconnect()
 	}
 

@@ -11,6 +11,7 @@ import (
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/guard/telemetry"
 	"github.com/reqlock/reqlock/internal/request/reqbody"
+	"github.com/reqlock/reqlock/internal/response/detach"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -66,6 +67,9 @@ type request struct {
 	settling  <-chan lock.Settled  // pending result of startSettle, or nil
 	planned   bool                 // whether Budget.Plan has succeeded
 	reserved  bool                 // whether the quota must be settled
+
+	// detachHandler
+	detachedWriter *detach.Writer // nil unless WithDetach applies
 
 	// runHandler
 	cause             error // reason why the handler did not complete its response; see Claim.End

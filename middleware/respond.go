@@ -23,6 +23,8 @@ func (req *request) respond(out outcome) (ran bool) {
 	ctx := req.r.Context()
 	reportToOuter(ctx, out)
 	req.noteDenial(out)
+
+	out.mustAbort = out.mustAbort || req.hidWriteError()
 	if out.mustAbort {
 		req.removeUploads()
 	}

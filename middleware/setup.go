@@ -72,6 +72,10 @@ var (
 		Message: "a disconnect cancelled a recorded handler, because an outer guard without WithReplay holds its key: " +
 			"skip the outer guard on this route, or move WithReplay to it",
 	}
+	innerDetach = degrade.Problem{
+		Feature: degrade.Guard, Cause: "nested_detach",
+		Message: "an inner guard has WithDetach, but a disconnect still cancels the outer guard: move WithDetach to the outermost guard",
+	}
 	underFasthttp = degrade.Problem{
 		Feature: degrade.Guard, Cause: "fasthttp",
 		Message: "fasthttp and Fiber are not supported, so handlers can run without the lock and retries can get a false 200: " +

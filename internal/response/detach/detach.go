@@ -99,5 +99,14 @@ func (w *Writer) FlushError() error {
 	return context.Cause(w.ctx)
 }
 
+// SetWriteDeadline also hides a failed connection, which net/http closes after a write error.
+func (w *Writer) SetWriteDeadline(t time.Time) error {
+	err := w.Passthrough.SetWriteDeadline(t)
+	if respwriter.IsConnectionError(err) {
+		return context.Cause(w.ctx)
+	}
+	return err
+}
+
 func (w *Writer) WriteString(s string) (int, error)     { return w.Write([]byte(s)) }
 func (w *Writer) ReadFrom(src io.Reader) (int64, error) { return respwriter.Copy(w, src) }
