@@ -23,6 +23,7 @@ type response struct {
 	reason   string // of a denial or an error event
 	events   []string
 	lastID   string
+	stopped  bool // the result of a Stop
 	cleanEnd bool // whether the body has ended without an error
 }
 
@@ -40,8 +41,9 @@ func (r response) runID() string {
 
 // A responseBody is a result or a denial.
 type responseBody struct {
-	Events []string
-	Error  struct{ Code string } `json:",omitzero"`
+	Events  []string
+	Stopped bool                  `json:",omitzero"`
+	Error   struct{ Code string } `json:",omitzero"`
 }
 
 var finalReasons = []string{"interrupted", "outcome_unknown", "cut_short", "insufficient_quota", "stream_gone", "reused"}
@@ -84,17 +86,38 @@ func (s *simulation) send(c sender) (resp response) {
 	return resp
 }
 
-// sendStop names the message if the back end can store Stops.
+// hasNamedStop reports whether the guard of m can store Stops.
+func (b backend) hasNamedStop(m *message) bool { return m.route == chatRoute && b.hasStreams() }
+
+// sendStop stops m by its name if that is possible, and otherwise stops the holder of its key.
 func (s *simulation) sendStop(m *message, pod int) {
 	path := "/stop"
-	if s.hasStreams() {
+	isTarget := func(r *run) bool { return r.hasKey(m.guardKey()) }
+	if s.hasNamedStop(m) {
 		path += "?message=" + m.operation.idempotencyKey
+		isTarget = func(r *run) bool { return r.message.operation == m.operation }
 	}
-	s.locked(func() { m.operation.stopSent = time.Now() })
+
+	var targets []*run
+	s.locked(func() {
+		m.operation.stopSent = time.Now()
+		targets = s.runsWhere(isTarget)
+	})
+
 	var resp response
 	s.roundTrip(sender{message: m, pod: pod}, m.newRequest(http.MethodPost, path, nil), &resp)
-	if resp.looksComplete() {
-		s.locked(func() { m.operation.stopped = time.Now() })
+	if !resp.looksComplete() {
+		return
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	m.operation.stopped = time.Now()
+	for _, r := range targets {
+		// A run that has worked during the whole request is the only holder that the Stop can have found.
+		if resp.stopped && r.working() {
+			r.interrupted = cmp.Or(r.interrupted, time.Now())
+		}
 	}
 }
 
@@ -102,6 +125,7 @@ func (m *message) newRequest(method, suffix string, body []byte) *http.Request {
 	req := must(http.NewRequest(method, fmt.Sprintf("http://pod/%s/%s%s", m.route, m.key, suffix), bytes.NewReader(body)))
 	req.GetBody = nil // net/http would repeat a request that has an Idempotency-Key
 	req.Header.Set("User", m.user)
+	req.Header.Set("Second-Key", m.secondKey)
 	req.Header.Set("TTL", m.ttl.String())
 	req.Header.Set("Content-Type", "application/json")
 	return req
@@ -150,6 +174,7 @@ func (r *response) read(received *http.Response) error {
 	var body responseBody
 	if json.Unmarshal(data, &body) == nil {
 		r.events, r.reason = append(r.events, body.Events...), body.Error.Code
+		r.stopped = body.Stopped
 	}
 	return err
 }

@@ -8,4 +8,7 @@
 //
 // One pod uses gin, and two TTLs compete for the same keys. Some messages share their Idempotency-Key
 // with a message of another user, or with one that has another body.
+//
+// Jobs under lock.Do and lock.AcquireAll compete with plain, nested and detached handlers for the same
+// keys. A request without a guard starts each job. Some holders re-enter their keys with lock.Do.
 package simulation

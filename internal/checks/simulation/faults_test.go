@@ -77,14 +77,17 @@ func (s *simulation) scheduleFaults(random *rand.Rand, busy []moment) {
 			d.replyDelay, length = between(random, ttl/4, ttl*2/3), ttl/3
 		}
 
-		s.after(at, func() {
-			s.locked(func() {
-				s.noteFault(kind, "pods %v, servers %v, for %v, delays %v and %v", victims, d.servers, length, d.requestDelay, d.replyDelay)
-			})
-			for _, i := range victims {
-				s.disturb(s.pod(i), d, length)
-			}
-		})
+		s.after(at, func() { s.injectFault(victims, d, length) })
+	}
+}
+
+// injectFault records one fault, and applies it to the pods with the given indexes.
+func (s *simulation) injectFault(victims []int, d disturbance, length time.Duration) {
+	s.locked(func() {
+		s.noteFault(d.kind, "pods %v, servers %v, for %v, delays %v and %v", victims, d.servers, length, d.requestDelay, d.replyDelay)
+	})
+	for _, i := range victims {
+		s.disturb(s.pod(i), d, length)
 	}
 }
 

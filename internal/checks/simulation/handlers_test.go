@@ -5,13 +5,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"strconv"
 	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/middleware/lock"
-	"github.com/reqlock/reqlock/middleware/once"
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
@@ -21,13 +21,17 @@ type requestBody struct{ Text string }
 // stream sends one event of a model's answer in each step. It returns normally when it is
 // cancelled, so the guard must abort the response.
 func (s *simulation) stream(w http.ResponseWriter, r *http.Request) {
+	m := s.messageOf(r)
 	send := func(data string) {
-		_, _ = fmt.Fprintf(w, "data: %s\n\n", data)
-		_ = http.NewResponseController(w).Flush()
+		_, writeErr := fmt.Fprintf(w, "data: %s\n\n", data)
+		flushErr := http.NewResponseController(w).Flush()
+		if err := errors.Join(writeErr, flushErr); err != nil && m.route.detached() && r.Context().Err() == nil {
+			s.locked(func() { s.violation("%s is detached, but its write has failed: %v", m.id, err) })
+		}
 	}
 
 	const chunk = `{"object":"chat.completion.chunk","choices":[{"index":0,"delta":{"content":%q},"finish_reason":%s}]}`
-	s.work(r.Context(), s.messageOf(r), func(event string, last bool) {
+	s.work(r.Context(), m, func(event string, last bool) {
 		w.Header().Set("Content-Type", "text/event-stream")
 		if !last {
 			send(fmt.Sprintf(chunk, event, "null"))
@@ -43,30 +47,6 @@ func (s *simulation) pay(w http.ResponseWriter, r *http.Request) {
 	if events, err := s.collect(r.Context(), s.messageOf(r)); err == nil {
 		respond(w, http.StatusCreated, responseBody{Events: events})
 	}
-}
-
-// consume is like pay, but uses package once instead of a guard.
-func (s *simulation) consume(w http.ResponseWriter, r *http.Request, jobs *once.Runner) {
-	m := s.messageOf(r)
-	events, _, err := once.Do(r.Context(), jobs, m.key, func(ctx context.Context) ([]string, error) { return s.collect(ctx, m) })
-
-	var body responseBody
-	switch {
-	case err == nil:
-		respond(w, http.StatusOK, responseBody{Events: events})
-		return
-	case errors.Is(err, once.ErrOutcomeUnknown):
-		body.Error.Code = "outcome_unknown"
-	case errors.Is(err, once.ErrInProgress):
-		body.Error.Code = "in_progress"
-	case errors.Is(err, lock.ErrLost), r.Context().Err() != nil:
-		body.Error.Code = "lost"
-	case errors.Is(err, lock.ErrUnavailable):
-		body.Error.Code = "unavailable"
-	default:
-		body.Error.Code = err.Error()
-	}
-	respond(w, http.StatusServiceUnavailable, body)
 }
 
 func respond(w http.ResponseWriter, status int, body responseBody) {
@@ -94,9 +74,12 @@ func (s *simulation) collect(ctx context.Context, m *message) (events []string, 
 
 // work records a run, and calls emit after each step. It reports whether it has done all steps.
 func (s *simulation) work(ctx context.Context, m *message, emit func(event string, last bool)) (finished bool) {
+	s.noteLease(ctx)
 	r := s.beginRun(ctx, m)
 	ended := make(chan struct{})
-	go s.watchLease(r, ended)
+	for key := range r.fences {
+		go s.watchLease(r, key, ended)
+	}
 	defer close(ended)
 	defer func() { s.endRun(r, finished) }()
 
@@ -115,7 +98,13 @@ func (s *simulation) work(ctx context.Context, m *message, emit func(event strin
 	}
 
 	for step := range m.steps {
-		if !base.Sleep(ctx, m.stepTime) {
+		var done bool
+		if m.reenters {
+			done = s.reenter(r, step)
+		} else {
+			done = base.Sleep(ctx, m.stepTime)
+		}
+		if !done {
 			return false
 		}
 		emit(m.event(r.id, step), step == m.steps-1)
@@ -123,14 +112,20 @@ func (s *simulation) work(ctx context.Context, m *message, emit func(event strin
 	return true
 }
 
+// noteLease adds the innermost lease of ctx to its visit.
+func (s *simulation) noteLease(ctx context.Context) {
+	lease, _ := lock.From(ctx)
+	s.locked(func() { visitFrom(ctx).fences[lease.Key()] = lease.Fence() })
+}
+
 func (s *simulation) beginRun(ctx context.Context, m *message) *run {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	lease, _ := lock.From(ctx)
+	v := visitFrom(ctx)
 	r := &run{
-		id: "run" + strconv.Itoa(len(s.runs)), message: m, visit: ctx.Value(visitKey{}).(*visit),
-		ctx: ctx, key: lease.Key(), fence: lease.Fence(), started: time.Now(),
+		id: "run" + strconv.Itoa(len(s.runs)), message: m, visit: v,
+		ctx: ctx, fences: maps.Clone(v.fences), started: time.Now(),
 	}
 	if !r.visit.pod.alive() { // the goroutines of a dead pod still exist, but must have no effect
 		panic(http.ErrAbortHandler)
@@ -138,7 +133,10 @@ func (s *simulation) beginRun(ctx context.Context, m *message) *run {
 
 	s.logf("%v begins", r)
 	context.AfterFunc(ctx, func() { s.locked(func() { r.cancelled = time.Now() }) })
-	s.checkExclusion(r)
+	s.checkKeys(r)
+	for key := range r.fences {
+		s.checkExclusion(r, key)
+	}
 	s.checkCapacity(r)
 	s.runs = append(s.runs, r)
 	return r
@@ -153,6 +151,9 @@ func (s *simulation) endRun(r *run, finished bool) {
 	}
 	r.finished = finished
 	s.logf("%v ends: finished %t, cause %v", r, finished, r.cause)
+	if errors.Is(r.cause, lock.ErrReleased) {
+		s.violation("the key of %v was released before the run ended", r)
+	}
 	if finished && errors.Is(r.cause, lock.ErrLost) {
 		s.noteFault(outlivedLease, "%v", r)
 	}

@@ -24,33 +24,49 @@ type history struct {
 
 func newHistory() history { return history{start: time.Now(), faults: make(map[faultKind]int)} }
 
-// A run is one call of a guarded handler, or of the function of once.Do.
+// A run is one call of a guarded handler, or of the function of a job.
 type run struct {
 	id      string
 	message *message
 	visit   *visit
 	ctx     context.Context
-	key     string
-	fence   uint64
+	fences  map[string]uint64 // the fence of each key that the run has locked
 
 	started, ended time.Time // ended is zero while the handler runs
 	cancelled      time.Time // the end of ctx, which can follow the end of the handler
+	interrupted    time.Time // the first confirmation of a Stop that had not yet reached the run, or zero
 	settling       bool      // whether the handler has begun to end its reservation
 	finished       bool      // whether the handler has done all its work
 	cause          error     // the cause of ctx when the handler returned
 }
 
 func (r *run) String() string {
-	return fmt.Sprintf("%s of %s (%v, key %s, fence %d)", r.id, r.message.id, r.visit.pod, r.key, r.fence)
+	return fmt.Sprintf("%s of %s (%v, fences %v)", r.id, r.message.id, r.visit.pod, r.fences)
+}
+
+func (r *run) hasKey(key string) bool {
+	_, ok := r.fences[key]
+	return ok
+}
+
+// workedUntil returns the time at which a past run returned, was cancelled or died with its pod.
+func (r *run) workedUntil() time.Time {
+	ends := []time.Time{r.ended, r.cancelled, r.visit.pod.died}
+	return slices.MinFunc(slices.DeleteFunc(ends, time.Time.IsZero), time.Time.Compare)
+}
+
+// outlivedClient reports whether the handler has worked after a disconnect.
+func (r *run) outlivedClient() bool {
+	return !r.ended.IsZero() && !r.visit.disconnected.IsZero() && r.workedUntil().After(r.visit.disconnected)
 }
 
 // working reports whether the handler runs and has not been cancelled.
 func (r *run) working() bool { return r.ended.IsZero() && r.visit.pod.alive() && r.ctx.Err() == nil }
 
-// holding reports whether the handler runs under its lease. A cancelled handler keeps its key
+// holding reports whether the handler runs under its lease on key. A cancelled handler keeps its key
 // until it returns, unless the Locker has reported the loss of the lease.
-func (r *run) holding() bool {
-	return r.working() || (r.ended.IsZero() && r.visit.pod.alive() && !r.visit.lost)
+func (r *run) holding(key string) bool {
+	return r.working() || (r.ended.IsZero() && r.visit.pod.alive() && !r.visit.lost[key])
 }
 
 // A visit is one request on a pod.
@@ -59,7 +75,10 @@ type visit struct {
 	message       *message // nil for a Stop or a resume
 	arrived, left time.Time
 	deadline      time.Time // the outer deadline, or zero
-	lost          bool      // whether the Locker has reported the loss of the request's lease
+	disconnected  time.Time // the end of net/http's context: the disconnect, or else the end of the request
+
+	fences map[string]uint64 // the fence of each key that the request has locked
+	lost   map[string]bool   // the keys whose loss the Locker has reported
 }
 
 // timedOut reports whether the request has reached its outer deadline.
@@ -69,6 +88,8 @@ func (v *visit) timedOut() bool {
 }
 
 type visitKey struct{}
+
+func visitFrom(ctx context.Context) *visit { return ctx.Value(visitKey{}).(*visit) }
 
 // The methods below must be called with the simulation's mutex held.
 

@@ -10,18 +10,30 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// checkExclusion checks that a new run is the only holder of its key, and has the highest fence.
-// The caller holds the mutex.
-func (s *simulation) checkExclusion(r *run) {
-	if !r.holding() {
+// checkKeys checks that a new run on a plain route has a lease on each of its keys. The caller holds the mutex.
+func (s *simulation) checkKeys(r *run) {
+	if !slices.Contains(plainRoutes, r.message.route) {
 		return
 	}
-	for _, other := range s.runsWhere(func(other *run) bool { return other.key == r.key }) {
-		if other.holding() {
-			s.violation("%v and %v both hold their key", other, r)
+	for _, key := range r.message.keys() {
+		if !r.hasKey(key) {
+			s.violation("%v runs without the key %s", r, key)
 		}
-		if r.fence != 0 && other.fence >= r.fence {
-			s.violation("%v holds its key after %v", r, other)
+	}
+}
+
+// checkExclusion checks that a new run is the only holder of key, and has the highest fence.
+// The caller holds the mutex.
+func (s *simulation) checkExclusion(r *run, key string) {
+	if !r.holding(key) {
+		return
+	}
+	for _, other := range s.runsWhere(func(other *run) bool { return other.hasKey(key) }) {
+		if other.holding(key) {
+			s.violation("%v and %v both hold the key %s", other, r, key)
+		}
+		if r.fences[key] != 0 && other.fences[key] >= r.fences[key] {
+			s.violation("%v holds the key %s after %v", r, key, other)
 		}
 	}
 }
@@ -31,20 +43,25 @@ func (s *simulation) checkLoss(v *visit, lost lock.Lost) {
 	if !v.pod.disturbed(v.arrived.Add(-ttl), time.Now()) {
 		s.violation("%v has lost the key %s without a fault: %v", v.pod, lost.Key, lost.Err)
 	}
+
+	// A fault can free a forgotten lease before checkRecovery finds it. Only a record can delay a release.
+	if !v.left.IsZero() && time.Since(v.left) > ttl && !v.message.route.recorded() {
+		s.violation("%s has not released the key %s", v.message.id, lost.Key)
+	}
 }
 
 // watchLease checks that the store has the same token for as long as r holds its key. A comparison
 // of the handlers would miss a lease that outlasts its key, unless another request took the key
 // at that moment. It also checks that the store does not keep the key for longer than the TTL of r.
-func (s *simulation) watchLease(r *run, ended <-chan struct{}) {
+func (s *simulation) watchLease(r *run, key string, ended <-chan struct{}) {
 	const interval = 200 * time.Millisecond
-	first, _ := s.storedLock(r.key)
+	first, _ := s.storedLock(key)
 	for !base.IsClosed(ended) {
-		token, left := s.storedLock(r.key)
+		token, left := s.storedLock(key)
 		if token == "" || token != first {
 			s.locked(func() {
-				if r.holding() {
-					s.violation("%v holds its key, but the store's token has changed from %q to %q", r, first, token)
+				if r.holding(key) {
+					s.violation("%v holds the key %s, but the store's token has changed from %q to %q", r, key, first, token)
 				}
 			})
 			return
@@ -52,7 +69,7 @@ func (s *simulation) watchLease(r *run, ended <-chan struct{}) {
 
 		if left > r.message.ttl {
 			s.locked(func() {
-				if r.holding() {
+				if r.holding(key) {
 					s.violation("%v has the TTL %v, but the store keeps its key for %v", r, r.message.ttl, left)
 				}
 			})

@@ -6,9 +6,12 @@ import (
 	"slices"
 	"strconv"
 	"time"
+
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// A route is a guard of the pods, or package once.
+// A route is a guarded handler of the pods, or a kind of job.
 type route string
 
 const (
@@ -17,13 +20,24 @@ const (
 	joinRoute      route = "join"
 	chatRoute      route = "chat" // preset.Chat with a budget and slots; on a quorum only join, replay and the budget
 	paymentRoute   route = "payment"
-	jobRoute       route = "job"
+
+	detachRoute       route = "detach"
+	nestedRoute       route = "nested"       // two guards
+	nestedDetachRoute route = "nesteddetach" // two guards, with WithDetach on the outer one
+
+	onceRoute       route = "once"
+	doRoute         route = "do"
+	acquireAllRoute route = "all"
 )
 
-var routes = []route{lockRoute, interruptRoute, joinRoute, chatRoute, chatRoute, paymentRoute, jobRoute}
+// routes get bursts of their own. See also plainRoutes.
+var routes = []route{lockRoute, interruptRoute, joinRoute, chatRoute, chatRoute, paymentRoute, onceRoute}
 
 // recorded reports whether a retry gets the result of the first attempt.
-func (r route) recorded() bool { return r == chatRoute || r == paymentRoute || r == jobRoute }
+func (r route) recorded() bool { return r == chatRoute || r == paymentRoute || r == onceRoute }
+
+// detached reports whether the route has WithDetach.
+func (r route) detached() bool { return r == detachRoute || r == nestedDetachRoute }
 
 // comparesRequests reports whether the guard must tell duplicates from other requests.
 func (r route) comparesRequests() bool { return r == joinRoute || r == chatRoute || r == paymentRoute }
@@ -33,6 +47,7 @@ type message struct {
 	id        string
 	route     route
 	key, user string
+	secondKey string      // the key of an inner guard, or the other key of AcquireAll; can equal key
 	body      requestBody // unique among the messages of one user
 	ttl       time.Duration
 	operation *operation
@@ -40,6 +55,7 @@ type message struct {
 	steps         int
 	stepTime      time.Duration
 	uncancellable bool // the handler ignores its context
+	reenters      bool // the handler does each step inside lock.Do
 	losesLease    bool // the handler's pod loses Redis for longer than the TTL
 
 	served bool // whether a client has received a complete response; guarded by the simulation's mutex
@@ -53,6 +69,31 @@ type operation struct {
 	// The start and the successful end of a Stop, or zero. The simulation's mutex guards them.
 	stopSent, stopped time.Time
 }
+
+// chooseWork sets the steps of the handler, its TTL, and whether it obeys its context.
+func (m *message) chooseWork(random *rand.Rand) {
+	m.steps, m.stepTime = 1+random.IntN(4), between(random, time.Millisecond, 300*time.Millisecond)
+	if random.IntN(8) == 0 { // needs renewals
+		m.steps, m.stepTime = 3, between(random, ttl/8, ttl/2)
+	}
+	if random.IntN(3) == 0 {
+		m.ttl = shortTTL
+	}
+	m.uncancellable = m.route != interruptRoute && random.IntN(4) == 0
+}
+
+// keys returns the keys that m locks on one of plainRoutes.
+func (m *message) keys() []string { return []string{m.key, m.secondKey} }
+
+// guardKey returns the key whose holder a Stop without a name interrupts.
+func (m *message) guardKey() string {
+	if m.route == chatRoute {
+		return keyfuncs.Key(m.user, m.key)
+	}
+	return m.key
+}
+
+func (m *message) lockOptions() lock.Options { return lock.Options{TTL: m.ttl, Wait: wait} }
 
 // length returns the time that the handler needs.
 func (m *message) length() time.Duration { return time.Duration(m.steps) * m.stepTime }
@@ -91,14 +132,7 @@ func (s *simulation) scheduleLoad(random *rand.Rand) (busy []moment) {
 
 		for i := range size {
 			m := s.newMessage(r, key)
-			m.steps, m.stepTime = 1+random.IntN(4), between(random, time.Millisecond, 300*time.Millisecond)
-			if random.IntN(8) == 0 { // needs renewals
-				m.steps, m.stepTime = 3, between(random, ttl/8, ttl/2)
-			}
-			if random.IntN(3) == 0 {
-				m.ttl = shortTTL
-			}
-			m.uncancellable = r != interruptRoute && random.IntN(4) == 0
+			m.chooseWork(random)
 			if r == chatRoute {
 				m.steps += 2 // so that there is something to resume
 				m.key, m.user = fmt.Sprint(r, random.IntN(6)), users[(burst+i/(concurrentRuns+1))%len(users)]
@@ -118,16 +152,20 @@ func (s *simulation) scheduleLoad(random *rand.Rand) (busy []moment) {
 
 	s.scheduleLatePayments(random)
 	s.scheduleHandoffs(random)
-	return append(busy, s.scheduleLongHolders(random)...)
+	s.scheduleQuietInterrupt()
+	busy = append(busy, s.scheduleLongHolders(random)...)
+	busy = append(busy, s.schedulePlainBursts(random)...)
+	busy = append(busy, s.scheduleDoubleClicks(random)...)
+	return append(busy, s.scheduleSlowInterrupts(random)...)
 }
 
 func (s *simulation) newMessage(r route, key string) *message {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	m := &message{route: r, key: key, user: "anyone", ttl: ttl, steps: 1}
+	m := &message{route: r, key: key, secondKey: key, user: "anyone", ttl: ttl, steps: 1}
 	m.id = string(r) + "-" + strconv.Itoa(len(s.messages))
 	m.body, m.operation = requestBody{Text: m.id}, &operation{idempotencyKey: m.id}
-	if r == jobRoute {
+	if r == onceRoute {
 		m.key = m.id
 	}
 	s.messages = append(s.messages, m)
@@ -146,7 +184,7 @@ func (s *simulation) scheduleSenders(random *rand.Rand, m *message, at time.Dura
 		switch early, dice := between(random, latency, length+8*latency), random.IntN(8); {
 		case dice == 0:
 			c.timeout = early
-		case dice == 1, dice < 5 && m.route == chatRoute:
+		case dice == 1, dice < 5 && (m.route == chatRoute || m.route.detached()):
 			c.leaveAfter = early
 		}
 		s.after(start, func() { s.send(c) })
@@ -203,7 +241,7 @@ func (s *simulation) scheduleLongHolders(random *rand.Rand) (busy []moment) {
 
 // scheduleLatePayments adds handlers that finish after their lease or their time limit has ended.
 func (s *simulation) scheduleLatePayments(random *rand.Rand) {
-	for i, r := range []route{paymentRoute, paymentRoute, paymentRoute, jobRoute} {
+	for i, r := range []route{paymentRoute, paymentRoute, paymentRoute, onceRoute} {
 		m := s.newMessage(r, fmt.Sprint("late", i))
 		m.uncancellable, m.losesLease, m.stepTime = true, i > 0, between(random, ttl, 2*ttl)
 		if !m.losesLease {

@@ -25,6 +25,8 @@ const (
 	wait     = 2 * time.Second
 	maxHold  = 2 * ttl // of a payment
 	poolSize = 3
+
+	detachLimit = ttl / 2
 )
 
 // A pod is one process of the service, from its start to its death.
@@ -50,21 +52,27 @@ type locker interface {
 func (p *pod) String() string { return p.name }
 func (p *pod) alive() bool    { return p.died.IsZero() }
 
+func (p *pod) aliveAt(t time.Time) bool { return p.alive() || p.died.After(t) }
+
 // disturbed reports whether the pod's link to Redis had a fault at any time in an interval.
 func (p *pod) disturbed(from, to time.Time) bool {
 	return slices.ContainsFunc(p.disturbances, func(d *disturbance) bool { return !d.from.After(to) && !d.to.Before(from) })
 }
 
+// endOfHealthyTTL returns the end of the first whole TTL after from in which the pod's link had no fault.
+func (p *pod) endOfHealthyTTL(from time.Time) time.Time {
+	for _, d := range p.disturbances { // in the order of their starts
+		if d.to.After(from) && !d.from.After(from.Add(ttl)) {
+			from = d.to
+		}
+	}
+	return from.Add(ttl)
+}
+
 // outlived reports whether the pod had a whole TTL without a fault in which to store the result
 // and the charge of a request. end is the end of that request, or zero.
 func (p *pod) outlived(end time.Time) bool {
-	quietFrom := func(t time.Time) bool {
-		return !t.Before(end) && t.Add(ttl).Before(p.died) && !p.disturbed(t.Add(1), t.Add(ttl))
-	}
-	if p.alive() || end.IsZero() {
-		return p.alive()
-	}
-	return quietFrom(end) || slices.ContainsFunc(p.disturbances, func(d *disturbance) bool { return quietFrom(d.to) })
+	return p.alive() || (!end.IsZero() && p.endOfHealthyTTL(end).Before(p.died))
 }
 
 func (s *simulation) startPod(index int) *pod {
@@ -119,8 +127,8 @@ func (s *simulation) observer(p *pod) lock.Observer {
 
 		s.logf("%v: %T%+v", p, event, event)
 		if lost, ok := event.(lock.Lost); ok {
-			v := ctx.Value(visitKey{}).(*visit)
-			v.lost = true
+			v := visitFrom(ctx)
+			v.lost[lost.Key] = true
 			s.checkLoss(v, lost)
 		}
 	}

@@ -10,16 +10,14 @@ import (
 // checkRecovery checks that no key, slot or concurrent request is left over, and that every pod
 // serves every route at the first attempt.
 func (s *simulation) checkRecovery() {
-	var runs []*run
-	s.locked(func() { runs = slices.Clone(s.runs) })
-	for _, r := range runs {
-		if token, left := s.storedLock(r.key); token != "" {
-			s.locked(func() { s.violation("the key %s is still locked for %v", r.key, left) })
+	for key := range s.usedKeys() {
+		if token, left := s.storedLock(key); token != "" {
+			s.locked(func() { s.violation("the key %s is still locked for %v", key, left) })
 		}
 	}
 
 	for pod := range podCount {
-		for i, r := range routes {
+		for i, r := range slices.Concat(routes, []route{detachRoute, nestedRoute, nestedDetachRoute, doRoute, acquireAllRoute}) {
 			m := s.newMessage(r, string(r)+"0")
 			m.user = users[1+(pod+i)%(len(users)-1)]
 			start := time.Now()
@@ -34,6 +32,25 @@ func (s *simulation) checkRecovery() {
 	if s.hasStreams() {
 		s.checkSlotsAreFree()
 	}
+}
+
+// usedKeys returns the keys of all runs and messages. A rejected message can have held one of its keys.
+func (s *simulation) usedKeys() map[string]bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	keys := make(map[string]bool)
+	for _, r := range s.runs {
+		for key := range r.fences {
+			keys[key] = true
+		}
+	}
+	for _, m := range s.messages {
+		for _, key := range m.keys() {
+			keys[key] = true
+		}
+	}
+	return keys
 }
 
 func (s *simulation) checkSlotsAreFree() {
@@ -80,6 +97,12 @@ func (s *simulation) checkProgress() {
 	}
 	if s.reuses == 0 {
 		s.violation("no request was rejected for reusing an Idempotency-Key")
+	}
+	if !slices.ContainsFunc(s.runs, func(r *run) bool { return !r.interrupted.IsZero() }) {
+		s.violation("no Stop was confirmed before it had reached its holder")
+	}
+	if !slices.ContainsFunc(s.runs, func(r *run) bool { return r.message.route.detached() && r.outlivedClient() }) {
+		s.violation("no detached handler has outlived its client")
 	}
 
 	faults := 0

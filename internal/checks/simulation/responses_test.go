@@ -1,12 +1,9 @@
 package simulation_test
 
 import (
-	"errors"
 	"net/http"
 	"slices"
 	"time"
-
-	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 var temporaryReasons = []string{"session_busy", "in_progress", "lost", "unavailable", "max_hold", "failed", "rate_limit_exceeded", "no_capacity"}
@@ -113,7 +110,7 @@ func mustBeRecorded(r *run) bool {
 	return true
 }
 
-// checkRuns checks the effects of retries and Stops.
+// checkRuns checks the effects of retries, Stops and disconnects.
 func (s *simulation) checkRuns() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -125,31 +122,19 @@ func (s *simulation) checkRuns() {
 		latest[m.operation] = r
 
 		// The function of once.Do runs again after it has returned an error.
-		failedJob := earlier != nil && m.route == jobRoute && earlier.cause != nil && !earlier.finished && !earlier.ended.After(r.started)
+		failedJob := earlier != nil && m.route == onceRoute && earlier.cause != nil && !earlier.finished && !earlier.ended.After(r.started)
 		if earlier != nil && m.route.recorded() && !failedJob {
 			s.violation("%v has run after %v", r, earlier)
 		}
-		if m.route == chatRoute && s.hasStreams() {
+
+		if s.hasNamedStop(m) {
 			s.checkStop(r)
 		}
-	}
-}
-
-// checkStop checks that a named Stop interrupts its own operation, and no other.
-func (s *simulation) checkStop(r *run) {
-	const deliveryTime = 500 * time.Millisecond
-	op, p := r.message.operation, r.visit.pod
-	if errors.Is(r.cause, lock.ErrInterrupted) && op.stopSent.IsZero() {
-		s.violation("%v was interrupted without a Stop", r)
-	}
-
-	stopHasExpired := r.visit.arrived.Sub(op.stopSent) > time.Minute
-	diedFirst := !p.alive() && !p.died.After(r.ended)
-	if op.stopped.IsZero() || stopHasExpired || diedFirst || p.disturbed(r.visit.arrived.Add(-ttl), r.ended) {
-		return
-	}
-	cameFirst := op.stopped.Before(r.visit.arrived)
-	if cameFirst || (r.cancelled.Sub(op.stopped) > deliveryTime && r.ended.Sub(op.stopped) > deliveryTime) {
-		s.violation("%v has continued after its Stop", r)
+		if !r.interrupted.IsZero() {
+			s.checkInterrupt(r)
+		}
+		if m.route.detached() {
+			s.checkDetached(r)
+		}
 	}
 }

@@ -24,7 +24,9 @@ var user, pathKey = keyfuncs.Header("User"), keyfuncs.PathValue("key")
 // guards protect the routes of one pod with one TTL.
 type guards struct {
 	byRoute map[route]*middleware.Guard
-	jobs    *once.Runner
+	outer   map[route]*middleware.Guard // the first guard of each nested route
+	inner   *middleware.Guard           // the second guard of those routes
+	jobs    map[route]job
 }
 
 func (s *simulation) newGuards(p *pod, leaseTTL time.Duration) guards {
@@ -36,15 +38,22 @@ func (s *simulation) newGuards(p *pod, leaseTTL time.Duration) guards {
 	sharer := must(join.For(p.locks))
 	outageWait := middleware.WithOutageWait(ttl / 2)
 	payments := preset.PaymentsConfig{User: user, Resource: pathKey}
+	plain := must(middleware.NewGuard(p.locks, pathKey, options()...))
+	detaching := must(middleware.NewGuard(p.locks, pathKey, options(middleware.WithDetach(detachLimit))...))
+	runner := must(once.New(p.locks, "jobs", time.Hour, once.WithTTL(leaseTTL), once.WithWait(wait), once.WithObserver(s.observer(p))))
+
 	return guards{
 		byRoute: map[route]*middleware.Guard{
-			lockRoute:      must(middleware.NewGuard(p.locks, pathKey, options()...)),
+			lockRoute:      plain,
+			detachRoute:    detaching,
 			interruptRoute: must(middleware.NewGuard(p.locks, pathKey, options(middleware.WithInterrupt(wait))...)),
 			joinRoute:      must(middleware.NewGuard(p.locks, pathKey, options(middleware.WithJoin(sharer))...)),
 			paymentRoute:   must(preset.Payments(p.locks, payments, options(outageWait, middleware.WithMaxHold(maxHold))...)),
 			chatRoute:      s.chatGuard(p, options(outageWait, middleware.WithQuota(p.budget))),
 		},
-		jobs: must(once.New(p.locks, "jobs", time.Hour, once.WithTTL(leaseTTL), once.WithWait(wait), once.WithObserver(s.observer(p)))),
+		outer: map[route]*middleware.Guard{nestedRoute: plain, nestedDetachRoute: detaching},
+		inner: must(middleware.NewGuard(p.locks, keyfuncs.Header("Second-Key"), options()...)),
+		jobs:  map[route]job{onceRoute: s.onceJob(runner), doRoute: s.doJob, acquireAllRoute: s.acquireAllJob},
 	}
 }
 
@@ -68,9 +77,23 @@ func (s *simulation) newServeMux(p *pod, g guards) http.Handler {
 	for r, guard := range g.byRoute {
 		mux.Handle(fmt.Sprintf("POST /%s/{key}", r), httplock.Wrap(guard)(s.handler(r)))
 	}
+	for r, outer := range g.outer {
+		inner := httplock.Wrap(g.inner)(s.handler(r))
+		noteOuterLease := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			s.noteLease(r.Context())
+			inner.ServeHTTP(w, r)
+		})
+		mux.Handle(fmt.Sprintf("POST /%s/{key}", r), httplock.Wrap(outer)(noteOuterLease))
+	}
+	for r, job := range g.jobs {
+		mux.Handle(fmt.Sprintf("POST /%s/{key}", r), s.serveJob(job))
+	}
+
+	for _, r := range plainRoutes {
+		mux.HandleFunc(fmt.Sprintf("POST /%s/{key}/stop", r), g.byRoute[lockRoute].Stop)
+	}
 	mux.HandleFunc("POST /chat/{key}/stop", g.byRoute[chatRoute].Stop)
 	mux.HandleFunc("GET /chat/{key}/stream", g.byRoute[chatRoute].Resume)
-	mux.HandleFunc("POST /job/{key}", func(w http.ResponseWriter, r *http.Request) { s.consume(w, r, g.jobs) })
 	return s.outerMiddleware(p, mux)
 }
 
@@ -87,9 +110,19 @@ func (s *simulation) newGinRouter(p *pod, g guards) http.Handler {
 	for r, guard := range g.byRoute {
 		router.POST(fmt.Sprintf("/%s/:key", r), ginlock.Wrap(guard), gin.WrapF(s.handler(r)))
 	}
+	for r, outer := range g.outer {
+		noteOuterLease := func(c *gin.Context) { s.noteLease(c.Request.Context()) }
+		router.POST(fmt.Sprintf("/%s/:key", r), ginlock.Wrap(outer), noteOuterLease, ginlock.Wrap(g.inner), gin.WrapF(s.handler(r)))
+	}
+	for r, job := range g.jobs {
+		router.POST(fmt.Sprintf("/%s/:key", r), gin.WrapF(s.serveJob(job)))
+	}
+
+	for _, r := range plainRoutes {
+		router.POST(fmt.Sprintf("/%s/:key/stop", r), ginlock.Stop(g.byRoute[lockRoute]))
+	}
 	router.POST("/chat/:key/stop", ginlock.Stop(g.byRoute[chatRoute]))
 	router.GET("/chat/:key/stream", ginlock.Resume(g.byRoute[chatRoute]))
-	router.POST("/job/:key", func(c *gin.Context) { s.consume(c.Writer, c.Request, g.jobs) })
 	return router
 }
 
@@ -104,12 +137,13 @@ func (routers routersByTTL) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (s *simulation) outerMiddleware(p *pod, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		id := r.Header.Get("X-Request-Id")
-		v := &visit{pod: p, arrived: time.Now()}
+		v := &visit{pod: p, arrived: time.Now(), fences: make(map[string]uint64), lost: make(map[string]bool)}
 		s.locked(func() {
 			v.message = s.findMessage(func(m *message) bool { return m.id == id })
 			s.visits = append(s.visits, v)
 		})
 		defer s.locked(func() { v.left = time.Now() })
+		context.AfterFunc(r.Context(), func() { s.locked(func() { v.disconnected = time.Now() }) })
 
 		ctx := context.WithValue(r.Context(), visitKey{}, v)
 		if timeout, err := time.ParseDuration(r.Header.Get("Timeout")); err == nil {

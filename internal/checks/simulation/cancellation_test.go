@@ -1,0 +1,60 @@
+package simulation_test
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// checkDetached checks that a disconnect cancels a handler with WithDetach exactly at the limit.
+// The caller holds the mutex.
+func (s *simulation) checkDetached(r *run) {
+	limit := r.visit.disconnected.Add(detachLimit)
+	if r.workedUntil().After(limit) {
+		s.violation("%v has continued for more than %v without its client", r, detachLimit)
+	}
+
+	timedOut := errors.Is(r.cause, context.DeadlineExceeded) && r.visit.timedOut()
+	hasOtherCause := timedOut || errors.Is(r.cause, lock.ErrLost) || errors.Is(r.cause, lock.ErrInterrupted)
+	cutShort := r.cause != nil && r.cancelled.Before(limit) && r.visit.pod.aliveAt(r.cancelled)
+	if cutShort && !hasOtherCause {
+		s.violation("%v is detached, but was cancelled before its limit: %v", r, r.cause)
+	}
+}
+
+// checkInterrupt checks that a confirmed Stop has reached r with its next renewal. After a fault, the
+// pod has one healthy TTL, because it must reconnect first. The caller holds the mutex.
+func (s *simulation) checkInterrupt(r *run) {
+	const margin = 100 * time.Millisecond // for round trips, and because the Lockers align their renewals
+	p := r.visit.pod
+
+	due := r.interrupted.Add(r.message.ttl/3 + margin)
+	if p.disturbed(r.interrupted.Add(-ttl), due) {
+		due = p.endOfHealthyTTL(r.interrupted)
+	}
+
+	if late := r.workedUntil().Sub(due); late > 0 {
+		s.violation("%v has continued for %v after a confirmed interrupt was due", r, late)
+	}
+}
+
+// checkStop checks that a named Stop interrupts its own operation, and no other.
+func (s *simulation) checkStop(r *run) {
+	const deliveryTime = 500 * time.Millisecond
+	op, p := r.message.operation, r.visit.pod
+	if errors.Is(r.cause, lock.ErrInterrupted) && op.stopSent.IsZero() {
+		s.violation("%v was interrupted without a Stop", r)
+	}
+
+	stopHasExpired := r.visit.arrived.Sub(op.stopSent) > time.Minute
+	diedFirst := !p.aliveAt(r.ended)
+	if op.stopped.IsZero() || stopHasExpired || diedFirst || p.disturbed(r.visit.arrived.Add(-ttl), r.ended) {
+		return
+	}
+	cameFirst := op.stopped.Before(r.visit.arrived)
+	if cameFirst || (r.cancelled.Sub(op.stopped) > deliveryTime && r.ended.Sub(op.stopped) > deliveryTime) {
+		s.violation("%v has continued after its Stop", r)
+	}
+}
