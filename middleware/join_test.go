@@ -23,6 +23,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/replay"
 	"github.com/reqlock/reqlock/middleware/resume"
 )
 
@@ -321,5 +322,28 @@ func TestCallersOfResumeShareNoResponse(t *testing.T) {
 			}()
 		}
 		time.Sleep(time.Minute)
+	})
+}
+
+func TestUnkeyedRequestDoesNotJoinAfterTheFinalEvent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		sharer, err := join.For(locks)
+		require.NoError(t, err)
+		recorder := replay.New(nil, time.Minute, replay.WithUnkeyed(time.Minute))
+		g := newGuard(t, locks, middleware.WithJoin(sharer), middleware.WithReplay(recorder), middleware.WithWait(time.Minute))
+		answerAndSave := func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Type", "text/event-stream")
+			write(w, `data: {"choices":[{"index":0,"finish_reason":"stop"}]}`+"\n\ndata: [DONE]\n\n")
+			flush(w)
+			time.Sleep(time.Second)
+		}
+
+		go recordResponse(g, post(nil), answerAndSave)
+		synctest.Wait()
+
+		second := recordResponse(g, post(nil), answerAndSave)
+		assert.NotEqual(t, "joined", second.Header().Get(middleware.RoleHeader))
+		assert.Equal(t, "true", second.Header().Get(replay.ReplayedHeader))
 	})
 }

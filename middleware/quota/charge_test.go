@@ -259,6 +259,7 @@ func TestChargeByFormat(t *testing.T) {
 		prompt, reserved = 2, 52 // see chat
 		lines            = "application/x-ndjson"
 		ollama           = `{"model":"m","message":{"role":"assistant","content":"and "},"done":false}` + "\n"
+		ollamaEnd        = `{"done":true,"prompt_eval_count":20,"eval_count":300}`
 		unknown          = "quota/unknown_format"
 	)
 	own := streams(strings.Repeat("event:message\ndata:12345678\n\n", 100))
@@ -270,7 +271,8 @@ func TestChargeByFormat(t *testing.T) {
 		problems string
 	}{
 		{"Vercel", streams(dataEvents(1000, `{"type":"text-delta","id":"0","delta":"and "}`) + done), prompt + 1000, "quota/no_usage"},
-		{"Ollama", writes(lines, ollama+`{"done":true,"prompt_eval_count":20,"eval_count":300}`), 320, ""},
+		{"Ollama", writes(lines, ollama+ollamaEnd), 320, ""},
+		{"Ollama, two answers", writes(lines, ollama+ollamaEnd+"\n"+ollama+ollamaEnd), 640, ""},
 		{"Ollama, truncated", writes(lines, ollama+ollama+ollama), prompt + 3, ""},
 		{"Groq", streams(hi + dataEvents(1, `{"choices":[{"finish_reason":"stop"}],"x_groq":{"usage":{"total_tokens":70}}}`)), 70, ""},
 		{"zero counts", streams(dataEvents(30, `{"choices":[{"delta":{"content":"hi"}}],"usage":{"total_tokens":0}}`) + done), prompt + 30, "quota/no_usage"},

@@ -19,6 +19,7 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -276,6 +277,29 @@ func TestTransportWarnsOfUnchargedCalls(t *testing.T) {
 
 	assert.EqualValues(t, 5, p.calls.Load())
 	assert.Equal(t, 1, strings.Count(log.String(), "call_without_budget"))
+}
+
+func TestTransportExpectsACallOnlyIfTheRequestNeedsAModel(t *testing.T) {
+	get := sitetest.Method(http.MethodGet)
+	for name, tt := range map[string]struct {
+		request  change
+		handler  http.HandlerFunc
+		problems string
+	}{
+		"GET":             {get, sendsJSON(`{"history":[]}`), ""},
+		"token count":     {path("/v1/messages/count_tokens"), sendsJSON(`{"input_tokens":9}`), ""},
+		"GET of a stream": {get, streams(hi + stop + done), "quota/no_call"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				limits := []quota.Limit{quota.Tokens(1000, month)}
+				s := serve(t, setup{handler: tt.handler, opts: []quota.Option{quota.WithTransport()}, limits: limits, bubbled: true})
+
+				require.Equal(t, http.StatusOK, s.get(tt.request).StatusCode)
+				assert.Equal(t, tt.problems, s.seen.Problems())
+			})
+		})
+	}
 }
 
 func TestWithChargeReceivesEachCall(t *testing.T) {

@@ -51,3 +51,42 @@ func TestOwnTimeoutOfAWrappedClientCanBeOverload(t *testing.T) {
 		assert.ErrorIs(t, d.send(t.Context(), "key", ping), cause, "on an idle pod")
 	}
 }
+
+// slightlyLaggingContext is like laggingContext, but its lag alone does not explain a missing reply.
+func slightlyLaggingContext(t *testing.T) context.Context {
+	for {
+		ctx := laggingContext(t)
+		if !lag.Measure(ctx, time.Time{}).Overloaded() { // A pause of the machine can add any lag.
+			return ctx
+		}
+	}
+}
+
+// A halfDeadClient has two shards. One replies after a millisecond, and the shard of the key "dead"
+// times out.
+type halfDeadClient struct{ redis.UniversalClient }
+
+func (halfDeadClient) Process(_ context.Context, cmd redis.Cmder) error {
+	if cmd.Args()[1] == "dead" {
+		return os.ErrDeadlineExceeded
+	}
+	time.Sleep(time.Millisecond)
+	return nil
+}
+
+func TestOnlyALateReplyOfAWrappedClientShowsOverload(t *testing.T) {
+	ctx := slightlyLaggingContext(t)
+	for name, tt := range map[string]struct {
+		timeout time.Duration
+		want    error
+	}{
+		"reply in time": {time.Hour, os.ErrDeadlineExceeded},
+		"late reply":    {time.Microsecond, lag.ErrOverloaded},
+	} {
+		d := newDirect(halfDeadClient{}, tt.timeout)
+		get := func(key string) error { return d.send(ctx, key, []redis.Cmder{redis.NewCmd(ctx, "get", key)}) }
+
+		assert.NoError(t, get("healthy"), name)
+		assert.ErrorIs(t, get("dead"), tt.want, name)
+	}
+}

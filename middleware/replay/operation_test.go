@@ -1,6 +1,7 @@
 package replay_test
 
 import (
+	"fmt"
 	"net/http"
 	"testing"
 	"time"
@@ -54,4 +55,13 @@ func TestMarkUnknownWithoutARecordWarns(t *testing.T) {
 	s := serve(t, setup{handler: markingUnknown(http.StatusServiceUnavailable)})
 	s.get()
 	require.Equal(t, "replay/unknown_not_recorded", s.seen.Problems())
+}
+
+func TestUnkeyedRequestHasNoOperationID(t *testing.T) {
+	s := serve(t, setup{opts: []replay.Option{replay.WithUnkeyed(time.Minute)}, handler: func(w http.ResponseWriter, r *http.Request) {
+		_, ok := replay.OperationID(r.Context())
+		fmt.Fprint(w, ok)
+	}})
+
+	require.Equal(t, "false", s.get().Text)
 }
