@@ -101,16 +101,17 @@ func TestPaymentServiceExplainsWrongSettings(t *testing.T) {
 	for message, env := range map[string][]string{
 		"a temporary database would lose real payments":       {provider},
 		"a simulated provider would mark real orders as paid": {database},
-		"set WEBHOOK_SECRET":                                  {database, provider},
-		"set PROVIDER_URL":                                    {database, secret, "PROVIDER_URL=" + mock},
-		"set PROVIDER_KEY":                                    {database, secret, "PROVIDER_URL=https://" + mock},
-		"set PAGE_URL":                                        {database, secret, "PROVIDER_URL=https://" + mock},
-		"PAGE_URL must be":                                    {database, provider, secret, "PAGE_URL=/pay"},
-		"must start with pk_":                                 {database, provider, secret, "PROVIDER_PUBLISHABLE_KEY=sk_test_123"},
-		"table of schema.sql":                                 {database, provider, secret},
-		"remove the quotes around WEBHOOK_SECRET":             {database, provider, `WEBHOOK_SECRET="secret"`},
-		"remove the quotes around ADDR":                       {"ADDR= '127.0.0.1:0'"},
-		"set ADDR":                                            {"ADDR=" + mock},
+
+		"set WEBHOOK_SECRET":                      {database, provider},
+		"set PROVIDER_URL":                        {database, secret, "PROVIDER_URL=" + mock},
+		"set PROVIDER_KEY":                        {database, secret, "PROVIDER_URL=https://" + mock},
+		"set PAGE_URL":                            {database, secret, "PROVIDER_URL=https://" + mock},
+		"PAGE_URL must be":                        {database, provider, secret, "PAGE_URL=/pay"},
+		"must start with pk_":                     {database, provider, secret, "PROVIDER_PUBLISHABLE_KEY=sk_test_123"},
+		"table of schema.sql":                     {database, provider, secret},
+		"remove the quotes around WEBHOOK_SECRET": {database, provider, `WEBHOOK_SECRET="secret"`},
+		"remove the quotes around ADDR":           {"ADDR= '127.0.0.1:0'"},
+		"set ADDR":                                {"ADDR=" + mock},
 	} {
 		assert.Contains(t, failedStart(t, buildExample(t, "payments"), env...), message)
 	}
