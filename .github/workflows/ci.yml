@@ -16,6 +16,10 @@ jobs:
   full:
     runs-on: ubuntu-latest
     timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [static, library, e2e] # full_parts in scripts/test
     container:
       # scripts/test installs its servers from Debian's packages.
       image: golang:1.26-bookworm
@@ -31,7 +35,23 @@ jobs:
           node-version: 22
       - name: Trust the checkout, which belongs to another user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+      - name: Find Go's version and caches
+        id: go
+        run: |
+          {
+            echo "version=$(go env GOVERSION)"
+            echo "builds=$(go env GOCACHE)"
+            echo "modules=$(go env GOMODCACHE)"
+          } >> "$GITHUB_OUTPUT"
+      - uses: actions/cache@v4
+        with:
+          key: full-${{ matrix.part }}-${{ steps.go.outputs.version }}-${{ hashFiles('**/go.sum') }}
+          path: |
+            ${{ steps.go.outputs.builds }}
+            ${{ steps.go.outputs.modules }}
+      - name: Discard the test results in the build cache
+        run: go clean -testcache
+      - run: ./scripts/test full ${{ matrix.part }}
 
   default:
     runs-on: ubuntu-latest
