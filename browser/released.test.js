@@ -117,3 +117,11 @@ test("a program for 0.9.0", async (t) => {
     assert.deepEqual([value, requests.length], [["word1", "The model is unavailable."], 1]);
   });
 });
+
+test("a program for 0.10.0", async (t) => {
+  await t.test("a form behind a plain lock pays when its order is free again", async (t) => {
+    const pay = async (client) => (await client.fetch(`${site}/pay`, post)).status;
+    const { value, requests } = await simulate(t, [json(429, { code: "busy" }), json(200, {})], pay, {});
+    assert.deepEqual([value, requests.length], [200, 2]);
+  });
+});

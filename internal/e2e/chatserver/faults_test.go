@@ -31,10 +31,8 @@ type simulation struct {
 
 var allFaults = []any{502, 504, "cut", "end", "silence"}
 
-var releasesWithClient = map[string]string{
-	"0.4.0": releasetest.Fourth, "0.5.0": releasetest.Fifth, "0.6.0": releasetest.Sixth, "0.7.0": releasetest.Seventh,
-	"0.8.0": releasetest.Eighth, "0.9.0": releasetest.Ninth,
-}
+// firstClient is the first release with a browser client.
+const firstClient = "0.4.0"
 
 func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 	client, err := filepath.Abs("browser/reqlock.js")
@@ -46,28 +44,25 @@ func TestBrowserClientBehindAFaultyProxy(t *testing.T) {
 		assert.Empty(t, sim.run(t, currentPods(t)))
 	})
 
-	for version, commit := range releasesWithClient {
-		if !releasetest.InTier(commit) {
-			continue
-		}
-		t.Run("pods of "+version, func(t *testing.T) {
+	for _, release := range releasetest.Since(firstClient) {
+		t.Run("pods of "+release.Version, func(t *testing.T) {
 			parallel(t)
 			sim := simulation{ClientFile: client, Users: 24, FaultKinds: allFaults, HangAfter: 60_000}
-			assert.Empty(t, sim.run(t, releasetest.Build(t, commit, faultPods)))
+			assert.Empty(t, sim.run(t, releasetest.Build(t, release.Commit, faultPods)))
 		})
 	}
 }
 
 func TestReleasedBrowserClientsWorkWithCurrentPods(t *testing.T) {
-	for version, faults := range map[string][]any{
-		"0.4.0": {"cut"}, "0.5.0": allFaults, "0.6.0": allFaults, "0.7.0": allFaults, "0.8.0": allFaults, "0.9.0": allFaults,
-	} {
-		if !releasetest.InTier(releasesWithClient[version]) {
-			continue
+	for _, release := range releasetest.Since(firstClient) {
+		faults := allFaults
+		if release.Version == firstClient { // TestSimulationFindsTheFaultsOfTheFirstClient has the others.
+			faults = []any{"cut"}
 		}
-		t.Run(version, func(t *testing.T) {
+
+		t.Run(release.Version, func(t *testing.T) {
 			parallel(t)
-			sim := simulation{ClientFile: releasedClient(t, version), Users: 12, FaultKinds: faults, HangAfter: 60_000}
+			sim := simulation{ClientFile: releasedClient(t, release.Version), Users: 12, FaultKinds: faults, HangAfter: 60_000}
 			assert.Empty(t, sim.run(t, currentPods(t)))
 		})
 	}
@@ -75,6 +70,9 @@ func TestReleasedBrowserClientsWorkWithCurrentPods(t *testing.T) {
 
 // TestBrowserClientUnitTests runs the same programs with the current client.
 func TestReleasedProgramsMatchTheirClients(t *testing.T) {
+	if !testkit.Soak {
+		t.Skip("only the soak tier runs this test, because it runs only released clients")
+	}
 	parallel(t)
 	node := testkit.Program(t, "node", "apt-get install nodejs, or brew install node")
 	report := func(clientVersion string) string {
@@ -84,18 +82,14 @@ func TestReleasedProgramsMatchTheirClients(t *testing.T) {
 		return string(out)
 	}
 
-	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.4.0$`, report("0.4.0"))
-	newer := report("0.5.0")
-	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.5.0$`, newer)
-	assert.Regexp(t, `not ok \d+ - a slow report starts once`, newer, "the program must detect that 0.5.0 repeats a slow POST")
-	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.6.0$`, report("0.6.0"))
-	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.7.0$`, report("0.7.0"))
-	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.8.0$`, report("0.8.0"))
-	assert.Regexp(t, `(?m)^ok \d+ - a program for 0.9.0$`, report("0.9.0"))
+	for _, release := range releasetest.Since(firstClient) {
+		assert.Regexp(t, `(?m)^ok \d+ - a program for `+release.Version+`$`, report(release.Version))
+	}
+	assert.Regexp(t, `not ok \d+ - a slow report starts once`, report("0.5.0"), "the program must detect that 0.5.0 repeats a slow POST")
 }
 
 func TestSimulationFindsTheFaultsOfTheFirstClient(t *testing.T) {
-	client := releasedClient(t, "0.4.0")
+	client := releasedClient(t, firstClient)
 	// Each kind of fault runs alone, so that a problem has only one possible cause.
 	for fault, problem := range map[any]string{
 		502:       "a payment has not run once",
@@ -113,7 +107,7 @@ func TestSimulationFindsTheFaultsOfTheFirstClient(t *testing.T) {
 // releasedClient writes the browser client of a release to a file.
 func releasedClient(t *testing.T, version string) (path string) {
 	git := testkit.Program(t, "git", "apt-get install git")
-	source, err := exec.Command(git, "show", releasesWithClient[version]+":browser/reqlock.js").Output()
+	source, err := exec.Command(git, "show", releasetest.Get(version).Commit+":browser/reqlock.js").Output()
 	if err != nil {
 		testkit.Missing(t, "the released client is not in this clone: use a full git clone, or run git fetch --unshallow")
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/releasetest"
 )
@@ -27,7 +28,10 @@ func TestMain(m *testing.M) {
 func TestClientHooksRunAsInTheSecondRelease(t *testing.T) {
 	current, err := os.Executable()
 	require.NoError(t, err)
-	programs := map[string]string{"released": releasetest.Build(t, releasetest.Second, "main.go"), "current": current}
+	programs := map[string]string{"current": current}
+	if testkit.Soak { // The released program only confirms the expected results.
+		programs["released"] = releasetest.Build(t, releasetest.Get("0.2.0").Commit, "main.go")
+	}
 	single, cluster, unused := redistest.Start(t).Addr(), redistest.StartCluster(t).Addrs()[0], redistest.FreeAddr(t)
 
 	for _, tt := range []struct{ client, addr, hooks string }{

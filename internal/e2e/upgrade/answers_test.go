@@ -42,7 +42,7 @@ func (a answer) request(route string) request {
 
 // compresses reports whether the released pod stores compressed blocks. Both pods must then serve
 // every answer whole.
-func (s *service) compresses() bool { return s.release >= third }
+func (s *service) compresses() bool { return s.release.AtLeast("0.3.0") }
 
 func forEachAnswer(test func(*testing.T, *service, answer)) func(*testing.T, *service) {
 	return func(t *testing.T, s *service) {

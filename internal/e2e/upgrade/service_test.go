@@ -18,6 +18,7 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/releasetest"
 	"github.com/reqlock/reqlock/internal/testkit/zktest"
 )
 
@@ -36,7 +37,7 @@ func TestMain(m *testing.M) {
 // A service is two pods of different versions on one server.
 type service struct {
 	server
-	release       int // index in releases
+	release       releasetest.Release // of the old pod
 	secondIsOld   bool
 	links         []*redistest.Proxy // connections of the two pods to Redis; only for slots
 	first, second string             // URLs of the pods

@@ -14,33 +14,27 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/releasetest"
 )
 
-// Indexes in releases.
-const (
-	first = iota
-	second
-	third
-	fourth
-	fifth
-	sixth
-	seventh
-	eighth
-	ninth
-)
-
-var releases = []struct {
-	commit  string
-	sources []string // files of the pod that compile with this version
-	setups  []string
+// podParts lists the files of the pod, and the set-ups that each file adds.
+var podParts = []struct {
+	since  string // the oldest release with which the file compiles
+	source string
+	setups []string
 }{
-	first:   {releasetest.First, []string{"pod.go"}, []string{"redislock"}},
-	second:  {releasetest.Second, []string{"pod.go", "pod_71377d0.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock"}},
-	third:   {releasetest.Third, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
-	fourth:  {releasetest.Fourth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
-	fifth:   {releasetest.Fifth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
-	sixth:   {releasetest.Sixth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
-	seventh: {releasetest.Seventh, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
-	eighth:  {releasetest.Eighth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
-	ninth:   {releasetest.Ninth, []string{"pod.go", "pod_71377d0.go", "pod_fc3b53a.go"}, []string{"redislock", "resume", "redsynclock", "pglock", "zklock", "slots"}},
+	{"0.1.0", "pod.go", []string{"redislock"}},
+	{"0.2.0", "pod_71377d0.go", []string{"resume", "redsynclock", "pglock", "zklock"}},
+	{"0.3.0", "pod_fc3b53a.go", []string{"slots"}},
+}
+
+// buildPod compiles the pod against a release, and returns the set-ups that the binary supports.
+func buildPod(t *testing.T, release releasetest.Release) (binary string, setups []string) {
+	var sources []string
+	for _, part := range podParts {
+		if release.AtLeast(part.since) {
+			sources = append(sources, part.source)
+			setups = append(setups, part.setups...)
+		}
+	}
+	return releasetest.Build(t, release.Commit, sources...), setups
 }
 
 var (
@@ -54,32 +48,32 @@ var (
 // understand the data.
 var scenarios = []struct {
 	name   string
-	since  int // the oldest release that has the feature
+	since  string // the oldest release that has the feature
 	setups []string
 	test   func(*testing.T, *service)
 }{
-	{"exclusion", first, lockers, testExclusion},
-	{"rising fences", first, lockers, testRisingFences},
-	{"interrupt", first, lockers, testInterrupt},
-	{"hand-off", first, onlyRedislock, testHandoff},
-	{"join", first, onlyRedislock, testJoin},
-	{"changed equality", first, onlyRedislock, testChangedEquality},
-	{"replay", first, recordStores, testReplay},
-	{"monthly budget", first, redisLockers, testMonthlyBudget},
-	{"transaction", second, []string{"pglock"}, testTransaction},
-	{"joined answer", first, onlyRedislock, forEachAnswer(testJoinedAnswer)},
-	{"replayed answer", first, []string{"redislock", "pglock"}, forEachAnswer(testReplayedAnswer)},
-	{"resumed answer", second, []string{"resume"}, forEachAnswer(testResumedAnswer)},
-	{"cost budget", third, redisLockers, testCostBudget},
-	{"once", third, recordStores, testOnce},
-	{"payments preset", third, recordStores, testPaymentsPreset},
-	{"webhook preset", third, recordStores, testWebhookPreset},
-	{"chat preset", third, redisLockers, testChatPreset},
-	{"pod joins a pool", third, []string{"slots"}, testPodJoinsAPool},
-	{"slot rotation", third, []string{"slots"}, testSlotRotation},
-	{"tenant at its limit", third, []string{"slots"}, testTenantAtItsLimit},
-	{"lost reply", third, []string{"slots"}, testLostSlotReply},
-	{"named Stop", fourth, redisLockers, testNamedStop},
+	{"exclusion", "0.1.0", lockers, testExclusion},
+	{"rising fences", "0.1.0", lockers, testRisingFences},
+	{"interrupt", "0.1.0", lockers, testInterrupt},
+	{"hand-off", "0.1.0", onlyRedislock, testHandoff},
+	{"join", "0.1.0", onlyRedislock, testJoin},
+	{"changed equality", "0.1.0", onlyRedislock, testChangedEquality},
+	{"replay", "0.1.0", recordStores, testReplay},
+	{"monthly budget", "0.1.0", redisLockers, testMonthlyBudget},
+	{"transaction", "0.2.0", []string{"pglock"}, testTransaction},
+	{"joined answer", "0.1.0", onlyRedislock, forEachAnswer(testJoinedAnswer)},
+	{"replayed answer", "0.1.0", []string{"redislock", "pglock"}, forEachAnswer(testReplayedAnswer)},
+	{"resumed answer", "0.2.0", []string{"resume"}, forEachAnswer(testResumedAnswer)},
+	{"cost budget", "0.3.0", redisLockers, testCostBudget},
+	{"once", "0.3.0", recordStores, testOnce},
+	{"payments preset", "0.3.0", recordStores, testPaymentsPreset},
+	{"webhook preset", "0.3.0", recordStores, testWebhookPreset},
+	{"chat preset", "0.3.0", redisLockers, testChatPreset},
+	{"pod joins a pool", "0.3.0", []string{"slots"}, testPodJoinsAPool},
+	{"slot rotation", "0.3.0", []string{"slots"}, testSlotRotation},
+	{"tenant at its limit", "0.3.0", []string{"slots"}, testTenantAtItsLimit},
+	{"lost reply", "0.3.0", []string{"slots"}, testLostSlotReply},
+	{"named Stop", "0.4.0", redisLockers, testNamedStop},
 }
 
 // TestRollingUpgrade runs a pod of each release of the tier together with a current pod.
@@ -87,17 +81,15 @@ func TestRollingUpgrade(t *testing.T) {
 	current, err := os.Executable()
 	require.NoError(t, err)
 
-	for i, release := range releases {
-		if !releasetest.InTier(release.commit) {
-			continue
-		}
-		t.Run(release.commit[:7], func(t *testing.T) {
-			old := releasetest.Build(t, release.commit, release.sources...)
-			for _, setup := range release.setups {
+	for _, release := range releasetest.Since("0.1.0") {
+		t.Run(release.Version, func(t *testing.T) {
+			old, setups := buildPod(t, release)
+			for _, setup := range setups {
 				for direction, pods := range map[string][2]string{"old to new": {old, current}, "new to old": {current, old}} {
 					t.Run(setup+"/"+direction, func(t *testing.T) {
 						s := startService(t, setup, pods[0], pods[1])
-						s.release, s.secondIsOld = i, pods[1] == old
+						s.release = release
+						s.secondIsOld = pods[1] == old
 						s.runScenarios(t, setup)
 					})
 				}
@@ -108,7 +100,7 @@ func TestRollingUpgrade(t *testing.T) {
 
 func (s *service) runScenarios(t *testing.T, setup string) {
 	for _, scenario := range scenarios {
-		if s.release < scenario.since || !slices.Contains(scenario.setups, setup) {
+		if !s.release.AtLeast(scenario.since) || !slices.Contains(scenario.setups, setup) {
 			continue
 		}
 		s.await(t, "all locks are released", s.idle)

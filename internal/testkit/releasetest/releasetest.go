@@ -14,24 +14,53 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit"
 )
 
-// The released commits.
-const (
-	First   = "c7d768401a85116269dde40499169bfb5e8c02e0"
-	Second  = "71377d021a08e1cb4a61ac98bef0fa25aaf706b3"
-	Third   = "fc3b53a6013fc5e03a2cac9ef71f5e1dbd283b1a"
-	Fourth  = "80a180a4c54dbb521aab89e8d72593740a22ce67"
-	Fifth   = "5a8ad8817229f825e9e6b771b75f304a4ea57354"
-	Sixth   = "b0745caca48bf6368329cf620dfbb0a499e12d9d"
-	Seventh = "04508a70f619e4adc2f41844cc68ed09a91eca3e"
-	Eighth  = "4bfbcfafbc0a0f62a6b6a6e8ab95bfa76e762e98"
-	Ninth   = "07b9a86f839b700b6b6573df27d9b2f6fff4c6cd"
-)
+// A Release is a released version of this module.
+type Release struct {
+	Version    string
+	Commit     string
+	addsFormat bool // whether it stores a new kind of data
+}
 
-// InTier reports whether the current tier runs the release. The full tier runs the latest release,
-// and those that added a stored format. The soak tier runs all releases.
-func InTier(commit string) bool {
-	const latest = Ninth
-	return testkit.Soak || slices.Contains([]string{First, Second, Third, Fourth, latest}, commit)
+// releases starts with the oldest release. scripts/apidiff also reads the commits from this table.
+var releases = []Release{
+	{Version: "0.1.0", Commit: "c7d768401a85116269dde40499169bfb5e8c02e0", addsFormat: true},
+	{Version: "0.2.0", Commit: "71377d021a08e1cb4a61ac98bef0fa25aaf706b3", addsFormat: true},
+	{Version: "0.3.0", Commit: "fc3b53a6013fc5e03a2cac9ef71f5e1dbd283b1a", addsFormat: true},
+	{Version: "0.4.0", Commit: "80a180a4c54dbb521aab89e8d72593740a22ce67", addsFormat: true},
+	{Version: "0.5.0", Commit: "5a8ad8817229f825e9e6b771b75f304a4ea57354"},
+	{Version: "0.6.0", Commit: "b0745caca48bf6368329cf620dfbb0a499e12d9d"},
+	{Version: "0.7.0", Commit: "04508a70f619e4adc2f41844cc68ed09a91eca3e"},
+	{Version: "0.8.0", Commit: "4bfbcfafbc0a0f62a6b6a6e8ab95bfa76e762e98"},
+	{Version: "0.9.0", Commit: "07b9a86f839b700b6b6573df27d9b2f6fff4c6cd"},
+	{Version: "0.10.0", Commit: "ffe96a8b835423b708e14e9d907b0d0bf79cecbd"},
+}
+
+// Get returns the release with the given version.
+func Get(version string) Release { return releases[index(version)] }
+
+// AtLeast reports whether r has the given version or a later one.
+func (r Release) AtLeast(version string) bool { return index(r.Version) >= index(version) }
+
+// Since returns the releases that the current tier runs, from the given version on. The full tier
+// runs the latest release, and those that added a stored format. The soak tier runs all releases.
+func Since(version string) []Release {
+	latest := releases[len(releases)-1]
+
+	var inTier []Release
+	for _, r := range releases[index(version):] {
+		if testkit.Soak || r.addsFormat || r == latest {
+			inTier = append(inTier, r)
+		}
+	}
+	return inTier
+}
+
+func index(version string) int {
+	i := slices.IndexFunc(releases, func(r Release) bool { return r.Version == version })
+	if i < 0 {
+		panic("releasetest: there is no release " + version)
+	}
+	return i
 }
 
 // Build compiles the files of a main package against a commit, and returns the binary.
