@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/go-zookeeper/zk"
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
@@ -29,72 +28,45 @@ import (
 // A lockFunc waits for a key, with the connections of one process.
 type lockFunc func(key string) (unlock func() error, err error)
 
-// BenchmarkLockers compares all Lockers and go-zookeeper's own lock. Each server
-// has its default durability: PostgreSQL and ZooKeeper sync to disk, and Redis
-// does not.
+// BenchmarkLockers compares the Lockers, and skips those whose server is not installed. Each server
+// has its default durability: PostgreSQL and ZooKeeper sync to disk, and Redis does not.
 func BenchmarkLockers(b *testing.B) {
-	redisAddr := redistest.Start(b).Addr()
-	pool := pgtest.Pool(b, pgtest.Start(b, "fsync=on").URL("postgres"))
-	require.NoError(b, pglock.Migrate(b.Context(), pool))
-	zookeeper := zktest.Start(b, "forceSync=yes", "preAllocSize=65536")
-	rdb := redis.NewClient(&redis.Options{Addr: redisAddr})
-	defer rdb.Close()
-	memory := memlock.New()
-	openZklock := fromLocker(func() (lock.Locker, error) { return zklock.New([]string{zookeeper.Addr()}) })
+	b.Run("memlock", func(b *testing.B) {
+		memory := memlock.New()
+		measureLocker(b, func() (lock.Locker, error) { return memory, nil })
+	})
+	b.Run("redsynclock", func(b *testing.B) {
+		rdb := dial(b, redistest.Start(b).Addr(), redis.Options{})
+		measureLocker(b, func() (lock.Locker, error) { return redsynclock.New(rdb) })
+	})
+	b.Run("redislock", func(b *testing.B) {
+		rdb := dial(b, redistest.Start(b).Addr(), redis.Options{})
+		measureLocker(b, func() (lock.Locker, error) { return redislock.New(rdb) })
+	})
+	b.Run("pglock", func(b *testing.B) {
+		pool := pgtest.Pool(b, pgtest.Start(b, "fsync=on").URL("postgres"))
+		require.NoError(b, pglock.Migrate(b.Context(), pool))
+		measureLocker(b, func() (lock.Locker, error) { return pglock.New(pool) })
+	})
+	b.Run("zklock", func(b *testing.B) {
+		zookeeper := zktest.Start(b, "forceSync=yes", "preAllocSize=65536")
+		measureLocker(b, func() (lock.Locker, error) { return zklock.New([]string{zookeeper.Addr()}) })
+	})
+}
 
-	for _, kind := range []struct {
-		name string
-		open func(*testing.B) lockFunc
-	}{
-		{"memlock", fromLocker(func() (lock.Locker, error) { return memory, nil })},
-		{"redsynclock", fromLocker(func() (lock.Locker, error) { return redsynclock.New(rdb) })},
-		{"redislock", fromLocker(func() (lock.Locker, error) { return redislock.New(rdb) })},
-		{"pglock", fromLocker(func() (lock.Locker, error) { return pglock.New(pool) })},
-		{"zklock", openZklock},
-		{"zk.Lock", func(b *testing.B) lockFunc { return fromZooKeeper(zookeeper.Client(b)) }},
-	} {
-		b.Run(kind.name, func(b *testing.B) {
-			pod, peer := kind.open(b), kind.open(b)
-			require.NoError(b, lockDistinctKeys(pod, 8, 5000)) // warms up the JVM and the connections
-			for _, goroutines := range []int{1, 64} {
-				b.Run(fmt.Sprint("goroutines=", goroutines), func(b *testing.B) {
-					require.NoError(b, lockDistinctKeys(pod, goroutines, b.N))
-					b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "locks/s")
-				})
-			}
-			b.Run("handoff", func(b *testing.B) { measureHandoff(b, pod, peer) })
-		})
-	}
+// measureLocker reports the rates of one Locker, and the time of its hand-off to a second one.
+func measureLocker(b *testing.B, open func() (lock.Locker, error)) {
+	pod := asLockFunc(connect(b, open))
+	peer := asLockFunc(connect(b, open))
+	require.NoError(b, lockDistinctKeys(pod, 8, 5000)) // warms up the JVM and the connections
 
 	for _, goroutines := range []int{1, 64} {
-		b.Run(fmt.Sprint("zklock_to_zk.Lock/goroutines=", goroutines), func(b *testing.B) {
-			measureRatio(b, goroutines, openZklock(b), fromZooKeeper(zookeeper.Client(b)))
+		b.Run(fmt.Sprint("goroutines=", goroutines), func(b *testing.B) {
+			require.NoError(b, lockDistinctKeys(pod, goroutines, b.N))
+			b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "locks/s")
 		})
 	}
-}
-
-// measureRatio reports the rate of pod relative to baseline. The two alternate, so
-// that a change in the speed of the disk affects both.
-func measureRatio(b *testing.B, goroutines int, pod, baseline lockFunc) {
-	round := func(f lockFunc) float64 {
-		start := time.Now()
-		require.NoError(b, lockDistinctKeys(f, goroutines, 10*goroutines))
-		return time.Since(start).Seconds()
-	}
-	round(baseline) // creates the parent nodes
-
-	var podTime, baselineTime float64
-	for b.Loop() {
-		podTime += round(pod)
-		baselineTime += round(baseline)
-	}
-
-	b.ReportMetric(0, "ns/op")
-	b.ReportMetric(baselineTime/podTime, "ratio")
-}
-
-func fromLocker(open func() (lock.Locker, error)) func(*testing.B) lockFunc {
-	return func(b *testing.B) lockFunc { return asLockFunc(connect(b, open)) }
+	b.Run("handoff", func(b *testing.B) { measureHandoff(b, pod, peer) })
 }
 
 // connect returns a Locker that has granted its first key, and closes it after the benchmark.
@@ -115,15 +87,7 @@ func asLockFunc(l lock.Locker) lockFunc {
 	}
 }
 
-func fromZooKeeper(conn *zk.Conn) lockFunc {
-	return func(key string) (func() error, error) {
-		mutex := zk.NewLock(conn, "/plain/"+key, zk.WorldACL(zk.PermAll))
-		return mutex.Unlock, mutex.Lock()
-	}
-}
-
-// lockDistinctKeys takes and releases n locks. Each goroutine reuses its own key,
-// which is the best case for zk.Lock, because it never deletes a key's parent node.
+// lockDistinctKeys takes and releases n locks. Each goroutine reuses its own key.
 func lockDistinctKeys(pod lockFunc, goroutines, n int) error {
 	var started atomic.Int64
 	var group errgroup.Group

@@ -34,7 +34,7 @@ func start(t *testing.T) (*redistest.Server, *redistest.Proxy) {
 	return server, redistest.NewProxy(t, server.Addr())
 }
 
-func dial(t *testing.T, addr string, o redis.Options) *redis.Client {
+func dial(t testing.TB, addr string, o redis.Options) *redis.Client {
 	o.Addr = addr
 	client := redis.NewClient(&o)
 	t.Cleanup(func() { _ = client.Close() })

@@ -29,8 +29,8 @@ const startTimeout = time.Minute
 // ErrNotInstalled means that the PostgreSQL server programs were not found.
 var ErrNotInstalled = errors.New("PostgreSQL is not installed: run apt-get install postgresql, or brew install postgresql")
 
-// A Server is a PostgreSQL data directory and the process that serves it. Addr, URL
-// and Password are safe for concurrent use; the other methods are not.
+// A Server is a PostgreSQL data directory and the process that serves it. Addr and URL
+// are safe for concurrent use; the other methods are not.
 type Server struct {
 	bin, dir string
 	password string
@@ -106,9 +106,6 @@ func (s *Server) makeDir() (err error) {
 
 // Addr returns the host and port, which stay the same across restarts.
 func (s *Server) Addr() string { return s.port.LocalAddr().String() }
-
-// Password returns the password of [User].
-func (s *Server) Password() string { return s.password }
 
 // DataDir returns the path of the data directory.
 func (s *Server) DataDir() string { return filepath.Join(s.dir, "data") }

@@ -18,32 +18,26 @@ type bench struct {
 
 // A scale sets the duration and the size of each scenario, per peer.
 type scale struct {
-	distinct, contended, handoff time.Duration
-	connections                  [2]int // HTTP connections
-	pairs                        int    // rounds of the paired comparison
-	leases                       int
-	held                         time.Duration
-	crowd                        int
-	crowdWait                    time.Duration // how long each caller of scenario f waits
-	settle, waiting              time.Duration
-	timeout                      time.Duration // extra time for calls that still wait at the end
+	contended   time.Duration
+	http        time.Duration
+	connections [2]int // HTTP connections
+	pairs       int    // rounds of the paired comparison
+	crowd       int
+	crowdWait   time.Duration // how long each caller of scenario f waits
+	timeout     time.Duration // extra time for calls that still wait at the end
 }
 
 var (
 	fullScale = scale{
-		distinct: 2 * time.Second, contended: 3 * time.Second, handoff: 3 * time.Second,
+		contended: 3 * time.Second, http: 2 * time.Second,
 		connections: [2]int{64, 640}, pairs: 40,
-		leases: 10_000, held: time.Minute,
 		crowd: 5_000, crowdWait: 10 * time.Second,
-		settle: time.Second, waiting: 20 * time.Second,
 		timeout: 6 * time.Second,
 	}
 	quickScale = scale{
-		distinct: 30 * time.Millisecond, contended: 100 * time.Millisecond, handoff: 100 * time.Millisecond,
+		contended: 100 * time.Millisecond, http: 30 * time.Millisecond,
 		connections: [2]int{2, 8}, pairs: 2,
-		leases: 200, held: 100 * time.Millisecond,
 		crowd: 100, crowdWait: 300 * time.Millisecond,
-		settle: 50 * time.Millisecond, waiting: 300 * time.Millisecond,
 		timeout: 600 * time.Millisecond,
 	}
 )
@@ -82,7 +76,7 @@ func (b *bench) rows(ctx context.Context, c config, progress io.Writer) ([][]row
 	all := make([][]row, len(c.scenarios))
 	for i, s := range c.scenarios {
 		for _, p := range c.peers {
-			if (p.renews || !s.renewed) && (guards[p.name] != nil || !s.http) {
+			if guards[p.name] != nil || !s.http {
 				all[i] = append(all[i], row{peer: p})
 			}
 		}
@@ -95,9 +89,6 @@ func (b *bench) rows(ctx context.Context, c config, progress io.Writer) ([][]row
 	}
 	for run := range c.runs {
 		for i, s := range c.scenarios {
-			if s.once && run > 0 {
-				continue
-			}
 			for j := range all[i] {
 				// Each run starts with a different peer.
 				r := &all[i][(j+run)%len(all[i])]

@@ -2,13 +2,12 @@ package main
 
 import (
 	"context"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
 )
 
-// contend locks and unlocks keys for the Time of the task. Calls that still wait at the end can
+// contend locks and unlocks the key for the Time of the task. Calls that still wait at the end can
 // finish, because the longest waits matter most.
 func (w *worker) contend() {
 	<-w.instructions
@@ -17,14 +16,10 @@ func (w *worker) contend() {
 	ctx, cancel := context.WithDeadline(context.Background(), end.Add(w.Timeout))
 	defer cancel()
 	var all sync.WaitGroup
-	for g := range w.Goroutines {
+	for range w.Goroutines {
 		all.Go(func() {
 			for time.Now().Before(end) {
-				key := rand.IntN(w.Keys)
-				if w.OwnKeys {
-					key += g * w.Keys
-				}
-				if !w.lock(ctx, key, func() { time.Sleep(w.Hold) }) {
+				if !w.lock(ctx) {
 					time.Sleep(time.Millisecond) // avoids a busy loop after a failure
 				}
 			}
@@ -74,71 +69,43 @@ func (b *bench) contend(ctx context.Context, tasks ...task) (o outcome, err erro
 	return o, err
 }
 
-// levels are the numbers of goroutines that lock distinct keys.
-var levels = []int{1, 8, 64, 256}
-
-// distinct measures the cost of an uncontended lock: the locks per second at each level, and the
-// commands that are sent and run for each lock.
-func distinct(ctx context.Context, b *bench, p peer) (sample, error) {
-	var s sample
-	var locks, sent, all float64
-	for _, n := range levels {
-		t := b.task(p, "contend")
-		t.Goroutines, t.OwnKeys, t.Keys = n, true, 16
-		t.Time = b.scale.distinct
-		o, err := b.contend(ctx, t)
-		if err != nil {
-			return s, err
-		}
-		s.figures = append(s.figures, rate(o.timed, t.Time))
-		s.add(o.sample)
-		locks += float64(len(o.holds))
-		sent += float64(o.sent)
-		all += float64(o.all)
-	}
-	s.figures = append(s.figures, sent/locks, all/locks)
-	return s, nil
-}
-
-// contended returns a measurement in which 3 processes × 16 goroutines compete for the same keys.
-// The variable contention lists its figures.
-func contended(keys int, hold time.Duration) measurement {
+// contended measures 3 processes × 16 goroutines that compete for one key. The variable contention
+// lists its figures.
+func contended(ctx context.Context, b *bench, p peer) (sample, error) {
 	const processes, goroutines = 3, 16
-	return func(ctx context.Context, b *bench, p peer) (sample, error) {
-		t := b.task(p, "contend")
-		t.Keys, t.Goroutines, t.Hold, t.Time = keys, goroutines, hold, b.scale.contended
-		tasks := []task{t, t, t}
-		if p.name == limit.name {
-			t.Goroutines *= processes
-			tasks = []task{t}
-		}
-		o, err := b.contend(ctx, tasks...)
-		if err != nil {
-			return o.sample, err
-		}
-		var waits, holds []float64
-		for _, h := range o.holds {
-			waits = append(waits, milliseconds(h.From-h.Requested))
-			holds = append(holds, milliseconds(h.To-h.From))
-		}
-		for _, w := range o.failedWaits {
-			waits = append(waits, milliseconds(w))
-		}
-		shares := make([]float64, len(tasks))
-		for _, h := range o.timed {
-			shares[h.process]++
-		}
-		// The wait of the last caller if callers are served in order of arrival.
-		fairWait := (processes*goroutines/float64(keys) - 1) * mean(holds)
-		locks := float64(len(o.holds))
-		o.figures = []float64{
-			rate(o.timed, t.Time),
-			quantile(waits, 0.5), quantile(waits, 0.99), quantile(waits, 1), quantile(waits, 0.99) / fairWait,
-			float64(o.sent) / locks, float64(o.all) / locks,
-			slices.Max(shares) / slices.Min(shares),
-		}
-		return o.sample, nil
+	t := b.task(p, "contend")
+	t.Goroutines, t.Hold, t.Time = goroutines, time.Millisecond, b.scale.contended
+	tasks := []task{t, t, t}
+	if p.name == limit.name {
+		t.Goroutines *= processes
+		tasks = []task{t}
 	}
+	o, err := b.contend(ctx, tasks...)
+	if err != nil {
+		return o.sample, err
+	}
+	var waits, holds []float64
+	for _, h := range o.holds {
+		waits = append(waits, milliseconds(h.From-h.Requested))
+		holds = append(holds, milliseconds(h.To-h.From))
+	}
+	for _, w := range o.failedWaits {
+		waits = append(waits, milliseconds(w))
+	}
+	shares := make([]float64, len(tasks))
+	for _, h := range o.timed {
+		shares[h.process]++
+	}
+	// The wait of the last caller if callers are served in order of arrival.
+	fairWait := (processes*goroutines - 1) * mean(holds)
+	locks := float64(len(o.holds))
+	o.figures = []float64{
+		rate(o.timed, t.Time),
+		quantile(waits, 0.5), quantile(waits, 0.99), quantile(waits, 1), quantile(waits, 0.99) / fairWait,
+		float64(o.sent) / locks, float64(o.all) / locks,
+		slices.Max(shares) / slices.Min(shares),
+	}
+	return o.sample, nil
 }
 
 func rate(holds []hold, d time.Duration) float64 { return float64(len(holds)) / d.Seconds() }

@@ -11,7 +11,7 @@ import (
 
 // A commandCounter counts the commands that this process sends on all its connections. The
 // statistics of Redis cannot provide this number, because they include the commands in scripts.
-type commandCounter struct{ sent, pings atomic.Int64 }
+type commandCounter struct{ sent atomic.Int64 }
 
 // wrap returns a connection whose commands are counted, unless c is nil. The connection embeds a
 // *net.TCPConn, because clients check its socket.
@@ -80,10 +80,7 @@ func (p *commandParser) parseLine(line []byte) {
 }
 
 func (c *commandCounter) count(name string) {
-	switch {
-	case strings.EqualFold(name, "ping"):
-		c.pings.Add(1)
-	case !isHandshake(name):
+	if !strings.EqualFold(name, "ping") && !isHandshake(name) {
 		c.sent.Add(1)
 	}
 }

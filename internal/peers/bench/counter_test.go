@@ -29,7 +29,6 @@ func TestSplitCommandIsCountedOnce(t *testing.T) {
 			b = b[n:]
 		}
 		require.EqualValues(t, 2, counter.sent.Load(), "size %d", size)
-		require.EqualValues(t, 1, counter.pings.Load(), "size %d", size)
 	}
 }
 
@@ -91,7 +90,6 @@ func TestCounterAgreesWithRedis(t *testing.T) {
 			require.NoError(t, err)
 			assert.EqualValues(t, 1003, counter.sent.Load())
 			assert.EqualValues(t, 1003, after-before)
-			assert.EqualValues(t, 1, counter.pings.Load())
 		})
 	}
 }

@@ -18,7 +18,7 @@ func (w *worker) crowd() {
 		all.Go(func() {
 			ctx, cancel := context.WithTimeout(context.Background(), w.Time)
 			defer cancel()
-			t, err := w.acquire(ctx, 0)
+			t, err := w.acquire(ctx)
 			returned.Done()
 			switch {
 			case err == nil:
@@ -38,7 +38,7 @@ func (w *worker) crowd() {
 // crowding measures many callers that request one key through a small connection pool.
 func crowding(ctx context.Context, b *bench, p peer) (s sample, err error) {
 	t := b.task(p, "crowd")
-	t.Keys, t.Goroutines, t.Pool = 1, b.scale.crowd, 10
+	t.Goroutines, t.Pool = b.scale.crowd, 10
 	t.Hold, t.Time = time.Millisecond, b.scale.crowdWait
 	err = b.run(ctx, []task{t}, func(ctx context.Context, workers *workerGroup) error {
 		workers.send(0, "go")

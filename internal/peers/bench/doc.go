@@ -3,34 +3,22 @@
 //
 //	cd internal/peers && go run ./bench
 //
-//	a  distinct keys: acquire and release, 1, 8, 64, 256 goroutines
 //	b  3 processes × 16 goroutines, one key, held for 1 ms
-//	c  3 processes × 16 goroutines, 8 keys, held for 5 ms
-//	d  4 processes, one key: time from a release to the next holder's start
-//	e  one process holds 10,000 keys for a minute
 //	f  5,000 callers of one process request one key concurrently, pool of 10 connections
-//	g  one process waits for a key that another process holds
 //	h  HTTP requests through gin, 64 and 640 connections
 //	i  as h, with 1 ms added to each round trip to Redis
 //
-// Each figure is the median of the runs, except that max, lost, late and unlock are the worst of
+// Each figure is the median of the runs, except that max, late and unlock are the worst of
 // all runs. The peers alternate within a run, so that noise on the machine affects all of them.
-// "× best" is the ratio to the best peer that is not part of this project. The limit in b and c is
+// "× best" is the ratio to the best peer that is not part of this project. The limit in b is
 // a sync.Mutex with the same number of goroutines in one process.
 //
 // The callers run in child processes of this program. They report when each hold began and when
 // its release began, by the clock of the machine. If two holds of a key overlap, an ERROR appears
 // below the table and the exit code is 1.
 //
-// When the time of b and c is over, calls that still wait get extra time. If a call does not get
+// When the time of b is over, calls that still wait get extra time. If a call does not get
 // the key even then, it counts as a failed call, and its wait is included.
-//
-// In d, a process requests the key again only after another process has started. So three
-// processes wait at each release, and no process passes the key to itself.
-//
-// In e, only peers that renew locks automatically have a row, because the others would lose each
-// lock after its TTL. A lock is "lost" if its context was cancelled before the release. The share
-// of a core refers to the process that holds the keys.
 //
 // In f, the pool is the go-redis pool. redislock opens half as many connections for acquisitions,
 // the same number for releases, and up to eight more. rueidislock uses one connection. Each caller

@@ -89,19 +89,17 @@ func (g *workerGroup) send(worker int, instruction string) {
 	_, _ = io.WriteString(g.inputs[worker], instruction+"\n")
 }
 
-// next returns the next event. It returns an error if the event is not of an expected kind.
-func (g *workerGroup) next(ctx context.Context, expected ...string) (event, error) {
+// next returns the next event. It returns an error if the event is not of the expected kind.
+func (g *workerGroup) next(ctx context.Context, expected string) (event, error) {
 	select {
 	case e := <-g.events:
 		if e.err != nil {
 			return e, fmt.Errorf("a worker has exited: %w", e.err)
 		}
-		for _, kind := range expected {
-			if e.Kind == kind {
-				return e, nil
-			}
+		if e.Kind != expected {
+			return e, fmt.Errorf("a worker sent %q, want %q", e.Kind, expected)
 		}
-		return e, fmt.Errorf("a worker sent %q, want one of %q", e.Kind, expected)
+		return e, nil
 	case <-ctx.Done():
 		return event{}, context.Cause(ctx)
 	}

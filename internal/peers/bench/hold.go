@@ -10,7 +10,6 @@ import (
 // A hold is one acquisition of a key. Its times are Unix nanoseconds, because they are compared
 // across processes.
 type hold struct {
-	Key       int
 	Requested int64 // before the call of Lock
 	From, To  int64 // after Lock returned, and before the call of unlock
 	Released  int64 // after unlock returned
@@ -20,12 +19,10 @@ type hold struct {
 // overlaps counts the holds that began while their key was held. It needs no tolerance, because
 // the interval from From to To lies inside the time in which the lock was held.
 func overlaps(holds []hold) int {
-	holds = slices.SortedFunc(slices.Values(holds), func(a, b hold) int {
-		return cmp.Or(cmp.Compare(a.Key, b.Key), cmp.Compare(a.From, b.From))
-	})
+	holds = slices.SortedFunc(slices.Values(holds), func(a, b hold) int { return cmp.Compare(a.From, b.From) })
 	n := 0
 	for i, h := range holds {
-		if i == 0 || h.Key != holds[i-1].Key {
+		if i == 0 {
 			continue
 		}
 		if h.From < holds[i-1].To {
@@ -34,19 +31,6 @@ func overlaps(holds []hold) int {
 		holds[i].To = max(h.To, holds[i-1].To)
 	}
 	return n
-}
-
-// handoffs returns how long a key was idle between two holders in different
-// processes, in milliseconds.
-func handoffs(holds []hold) []float64 {
-	holds = slices.SortedFunc(slices.Values(holds), func(a, b hold) int { return cmp.Compare(a.From, b.From) })
-	var gaps []float64
-	for i, h := range holds {
-		if i > 0 && h.process != holds[i-1].process {
-			gaps = append(gaps, milliseconds(h.From-holds[i-1].To))
-		}
-	}
-	return gaps
 }
 
 // between returns the holds that began between two times.
@@ -84,5 +68,3 @@ func median(v []float64) float64 {
 }
 
 func highest(v []float64) float64 { return slices.Max(v) }
-
-func lowest(v []float64) float64 { return slices.Min(v) }

@@ -15,26 +15,12 @@ func TestOverlaps(t *testing.T) {
 	}{
 		{"no holds", nil, 0},
 		{"sequential", []hold{{From: 10, To: 20}, {From: 20, To: 30}, {From: 1, To: 2}}, 0},
-		{"different keys", []hold{{Key: 1, From: 1, To: 3}, {Key: 2, From: 2, To: 4}}, 0},
 		{"overlap of a nanosecond", []hold{{From: 20, To: 30}, {From: 10, To: 21}}, 1},
 		{"identical times", []hold{{From: 10, To: 20}, {From: 10, To: 20}}, 1},
 		{"two holds inside another", []hold{{From: 10, To: 99}, {From: 20, To: 30}, {From: 40, To: 50}, {From: 99, To: 100}}, 2},
-		{"overlap on one of two keys", []hold{{Key: 1, From: 1, To: 9}, {Key: 2, From: 2, To: 9}, {Key: 1, From: 8, To: 9}}, 1},
 	} {
 		assert.Equal(t, c.want, overlaps(c.holds), c.name)
 	}
-}
-
-func TestHandoffs(t *testing.T) {
-	ms := int64(time.Millisecond)
-	holds := []hold{
-		{process: 0, From: 10 * ms, To: 15 * ms},
-		{process: 2, From: 40 * ms, To: 45 * ms},
-		{process: 1, From: 16 * ms, To: 21 * ms},
-		{process: 1, From: 30 * ms, To: 35 * ms}, // the same process again, so not a hand-off
-	}
-	assert.Equal(t, []float64{1, 5}, handoffs(holds))
-	assert.Empty(t, handoffs(nil))
 }
 
 func TestQuantile(t *testing.T) {

@@ -53,7 +53,7 @@ func overHTTP(latency time.Duration) measurement {
 				return err
 			}
 			for _, n := range b.scale.connections {
-				level, err := loadServer(reports[0].Addr, fmt.Sprint(t.Name, ":", n), n, b.scale.distinct)
+				level, err := loadServer(reports[0].Addr, fmt.Sprint(t.Name, ":", n), n, b.scale.http)
 				if err != nil {
 					return err
 				}

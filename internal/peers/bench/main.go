@@ -32,7 +32,7 @@ func main() {
 		work(os.Args[2])
 	}
 	c := config{scenarios: scenarios, peers: peers}
-	flag.Func("scenario", "`scenarios` to run, such as a,b (default all)", func(list string) (err error) {
+	flag.Func("scenario", "`scenarios` to run, such as b,f (default all)", func(list string) (err error) {
 		c.scenarios, err = pick(scenarios, list, func(s scenario) string { return s.id })
 		return err
 	})

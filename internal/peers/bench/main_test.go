@@ -55,24 +55,20 @@ func table(t *testing.T, output, scenario, separator string) [][]string {
 
 func TestMarkdownHasOnlyTheSelectedScenariosAndPeers(t *testing.T) {
 	server := redistest.Start(t)
-	p := start(t, "-quick", "-markdown", "-scenario", "d,g", "-only", "reqlock,redsync", "-redis", server.Addr())
+	p := start(t, "-quick", "-markdown", "-scenario", "f", "-only", "reqlock,redsync", "-redis", server.Addr())
 	require.Zero(t, wait(t, p))
 
-	for scenario, headings := range map[string][]string{
-		"d": {"mean", "× best", "p50", "p99", "max", "hand-offs"},
-		"g": {"waiter", "× best", "to begin with", "pings/s", "holder"},
-	} {
-		lines := table(t, p.Output(), scenario, ` *\| *`)
-		require.Len(t, lines, 4)
-		assert.Equal(t, headings, lines[0])
-		assert.Equal(t, "---"+strings.Repeat("|---:", len(headings)), strings.Join(lines[1], "|"))
-		for i, name := range []string{"reqlock", "redsync"} {
-			assert.Equal(t, name, lines[2+i][0])
-			assert.Len(t, lines[2+i][1:], len(headings))
-		}
+	headings := []string{"served %", "× best", "last answer s", "late ms", "unlock ms", "sent/lock"}
+	lines := table(t, p.Output(), "f", ` *\| *`)
+	require.Len(t, lines, 4)
+	assert.Equal(t, headings, lines[0])
+	assert.Equal(t, "---"+strings.Repeat("|---:", len(headings)), strings.Join(lines[1], "|"))
+	for i, name := range []string{"reqlock", "redsync"} {
+		assert.Equal(t, name, lines[2+i][0])
+		assert.Len(t, lines[2+i][1:], len(headings))
 	}
 
-	assert.NotContains(t, p.Output(), "\n(a)")
+	assert.NotContains(t, p.Output(), "\n(b)")
 	assert.NotContains(t, p.Output(), "rueidislock")
 	assert.Empty(t, slices.DeleteFunc(server.Keys("*"), func(key string) bool {
 		return server.Client().PTTL(t.Context(), key).Val() > 0
@@ -123,7 +119,7 @@ func TestInvalidArgumentsAreReported(t *testing.T) {
 	closed.Kill()
 
 	for _, c := range []struct{ args, want string }{
-		{"-scenario a,x", `unknown name "x"; valid names are a,b,c,d,e,f,g`},
+		{"-scenario b,x", `unknown name "x"; valid names are b,f,h,i`},
 		{"-only bsm", `unknown name "bsm"; valid names are reqlock,singleshard,redsynclock,redsync,bsm/redislock,rueidislock`},
 		{"-runs 0", "-runs must be at least 1"},
 		{"-redis " + closed.Addr(), "bench: connect to redis-server at " + closed.Addr()},

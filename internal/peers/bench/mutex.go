@@ -10,8 +10,8 @@ type mutexes struct{ byKey sync.Map }
 
 func openMutex(setup) (locker, error) { return new(mutexes), nil }
 
-func (l *mutexes) Lock(ctx context.Context, key string) (context.Context, func() error, error) {
+func (l *mutexes) Lock(ctx context.Context, key string) (func() error, error) {
 	m, _ := l.byKey.LoadOrStore(key, new(sync.Mutex))
 	m.(*sync.Mutex).Lock()
-	return ctx, func() error { m.(*sync.Mutex).Unlock(); return nil }, nil
+	return func() error { m.(*sync.Mutex).Unlock(); return nil }, nil
 }

@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 )
 
@@ -109,7 +110,7 @@ func (b *bench) runSlice(ctx context.Context, l locker, prefix string, goroutine
 		workers.Go(func() {
 			own := prefix + ":" + strconv.Itoa(g) + ":"
 			for i := 0; time.Since(start) < pairedSlice; i++ {
-				_, unlock, err := l.Lock(calls, own+strconv.Itoa(i%keysPerGoroutine))
+				unlock, err := l.Lock(calls, own+strconv.Itoa(i%keysPerGoroutine))
 				if err != nil || unlock() != nil {
 					failed.Store(true)
 					return
@@ -151,4 +152,11 @@ func (s *server) cpu(ctx context.Context) (total time.Duration) {
 		total += d
 	}
 	return total
+}
+
+// cpu returns the CPU time that this process has used.
+func cpu() time.Duration {
+	var u syscall.Rusage
+	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u)
+	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }

@@ -10,16 +10,14 @@ import (
 
 // A locker locks keys with the library of one peer. It is safe for concurrent use.
 type locker interface {
-	// Lock waits until it holds the key or ctx is done. If the peer reports lost locks, held is
-	// cancelled when the lock is lost. A peer can also cancel held when ctx is done.
-	Lock(ctx context.Context, key string) (held context.Context, unlock func() error, err error)
+	// Lock waits until it holds the key or ctx is done.
+	Lock(ctx context.Context, key string) (unlock func() error, err error)
 }
 
 // A peer is a lock library, configured as an experienced user would configure it.
 type peer struct {
 	name   string // the name in -only and in the tables
 	module string // the module whose version is printed
-	renews bool   // whether the peer renews a lock automatically
 	open   func(setup) (locker, error)
 }
 
@@ -32,16 +30,16 @@ const (
 
 // peers lists all peers in the order of the tables.
 var peers = []peer{
-	{redislockName, "", true, openReqlock},
-	{singleShardName, "", true, openSingleShard},
-	{redsynclockName, "", true, openRedsynclock},
-	{"redsync", "github.com/go-redsync/redsync/v4", false, openRedsync},
-	{"bsm/redislock", "github.com/bsm/redislock", false, openBSM},
-	{"rueidislock", "github.com/redis/rueidis", true, openRueidislock},
+	{redislockName, "", openReqlock},
+	{singleShardName, "", openSingleShard},
+	{redsynclockName, "", openRedsynclock},
+	{"redsync", "github.com/go-redsync/redsync/v4", openRedsync},
+	{"bsm/redislock", "github.com/bsm/redislock", openBSM},
+	{"rueidislock", "github.com/redis/rueidis", openRueidislock},
 }
 
 // limit is an in-process mutex. It is an upper bound for any lock on Redis.
-var limit = peer{"sync.Mutex", "", true, openMutex}
+var limit = peer{"sync.Mutex", "", openMutex}
 
 // ttl is the TTL of every lock.
 const ttl = 10 * time.Second

@@ -29,10 +29,10 @@ func openRedsynclock(s setup) (locker, error) {
 	return reqlock{locks, s.ttl}, err
 }
 
-func (l reqlock) Lock(ctx context.Context, key string) (context.Context, func() error, error) {
+func (l reqlock) Lock(ctx context.Context, key string) (func() error, error) {
 	lease, err := l.locks.Acquire(ctx, key, lock.Options{TTL: l.ttl, Wait: time.Minute, MaxQueue: 1 << 20})
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	return lease.Context(), func() error { return lease.Release(ctx) }, nil
+	return func() error { return lease.Release(ctx) }, nil
 }

@@ -43,16 +43,16 @@ func (s setup) dialRueidis(ctx context.Context, addr string, d *net.Dialer, _ *t
 
 // Lock passes rueidislock a context that follows ctx only during the wait. With ctx itself, the
 // lock would end with ctx, and the deadline of ctx would limit the TTL.
-func (l rueidisPeer) Lock(ctx context.Context, key string) (context.Context, func() error, error) {
+func (l rueidisPeer) Lock(ctx context.Context, key string) (func() error, error) {
 	outer, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, cancel)
-	held, unlock, err := l.locks.WithContext(outer, key)
+	_, unlock, err := l.locks.WithContext(outer, key)
 	if waited := stop(); err != nil {
 		cancel()
-		return nil, nil, cmp.Or(ctx.Err(), err)
+		return nil, cmp.Or(ctx.Err(), err)
 	} else if !waited {
 		unlock()
-		return nil, nil, ctx.Err()
+		return nil, ctx.Err()
 	}
-	return held, func() error { unlock(); cancel(); return nil }, nil
+	return func() error { unlock(); cancel(); return nil }, nil
 }

@@ -14,56 +14,18 @@ type scenario struct {
 	columns []column
 	measure measurement
 	limited bool // whether the table has a row for limit
-	renewed bool // whether only peers that renew take part
 	http    bool // whether the rows are the gin middleware in guards
-	once    bool // whether one run is enough, because the figures hardly vary
 }
 
 type measurement func(context.Context, *bench, peer) (sample, error)
 
 var scenarios = []scenario{
 	{
-		id:    "a",
-		title: "distinct keys, one process: acquire and release, pairs/s by the number of goroutines",
-		columns: []column{
-			{heading: "1", best: highest}, {heading: "8", best: highest}, {heading: "64", best: highest}, {heading: "256", best: highest},
-			{heading: "sent/pair", digits: 2}, {heading: "all/pair", digits: 2},
-		},
-		measure: distinct,
-	},
-	{
 		id:      "b",
 		title:   "one key, 3 processes × 16 goroutines, held for 1 ms; waits in ms",
 		columns: contention,
-		measure: contended(1, time.Millisecond),
+		measure: contended,
 		limited: true,
-	},
-	{
-		id:      "c",
-		title:   "8 keys, 3 processes × 16 goroutines, held for 5 ms; waits in ms",
-		columns: contention,
-		measure: contended(8, 5*time.Millisecond),
-		limited: true,
-	},
-	{
-		id:    "d",
-		title: "hand-off, 4 processes with one waiter each: from a release to the start in another process, in ms",
-		columns: []column{
-			{heading: "mean", digits: 3, best: lowest}, {heading: "p50", digits: 3}, {heading: "p99", digits: 3}, {heading: "max", digits: 3, merge: highest},
-			{heading: "hand-offs"},
-		},
-		measure: handoff,
-	},
-	{
-		id:    "e",
-		title: "one process holds 10,000 keys for 60 s, TTL 10 s; commands while they are held",
-		columns: []column{
-			{heading: "lost", merge: highest}, {heading: "sent/lease·s", digits: 3, best: lowest}, {heading: "all/lease·s", digits: 3},
-			{heading: "% of a core", digits: 1, best: lowest}, {heading: "goroutines/lease", digits: 2}, {heading: "taken in s", digits: 1},
-		},
-		measure: holding,
-		renewed: true,
-		once:    true,
 	},
 	{
 		id:    "f",
@@ -74,15 +36,6 @@ var scenarios = []scenario{
 			{heading: "sent/lock", digits: 2},
 		},
 		measure: crowding,
-	},
-	{
-		id:    "g",
-		title: "waiting for a key that another process holds, TTL 10 s: commands/s of one process",
-		columns: []column{
-			{heading: "waiter", digits: 2, best: lowest}, {heading: "to begin with"}, {heading: "pings/s", digits: 2}, {heading: "holder", digits: 2},
-		},
-		measure: waiting,
-		once:    true,
 	},
 	{
 		id:      "h",

@@ -30,13 +30,8 @@ func TestEachLockScenarioPrintsItsTable(t *testing.T) {
 		figures  int
 		names    []string
 	}{
-		{"a", 10, all},
 		{"b", 10, limited},
-		{"c", 10, limited},
-		{"d", 6, all},
-		{"e", 8, []string{"reqlock", "singleshard", "redsynclock", "rueidislock"}},
 		{"f", 6, all},
-		{"g", 5, all},
 	} {
 		lines := table(t, p.Output(), c.scenario, "  +")
 		require.Len(t, lines, 1+len(c.names))
@@ -68,13 +63,13 @@ func TestNoProcessRemainsAfterASignal(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			args := []string{"-scenario", "g", "-only", "reqlock"}
-			all := 5 // the benchmark, two workers, sh and redis-server
+			args := []string{"-scenario", "b", "-only", "reqlock"}
+			all := 6 // the benchmark, three workers, sh and redis-server
 			working := func() bool { return true }
 			if !c.own {
 				server := redistest.Start(t)
-				args, all = append(args, "-redis", server.Addr()), 3
-				working = func() bool { return len(server.Keys("reqlock:{bench:*:0}:lock")) == 1 }
+				args, all = append(args, "-redis", server.Addr()), 4
+				working = func() bool { return len(server.Keys("reqlock:{bench:*:key}:lock")) == 1 }
 			}
 
 			p := start(t, args...)

@@ -2,6 +2,7 @@ package main
 
 import (
 	"math"
+	"slices"
 	"strings"
 	"testing"
 
@@ -12,7 +13,7 @@ var tableTest = struct {
 	scenario scenario
 	rows     []row
 }{
-	scenario{columns: []column{{heading: "rate", best: highest, limited: true}, {heading: "gap", digits: 1, best: lowest}, {heading: "max", merge: highest}}},
+	scenario{columns: []column{{heading: "rate", best: highest, limited: true}, {heading: "gap", digits: 1, best: slices.Min[[]float64]}, {heading: "max", merge: highest}}},
 	[]row{
 		{peer{name: redislockName}, []sample{{figures: []float64{90, 0, 1}}, {figures: []float64{30, 0.5, 7}}, {figures: []float64{60, 1, 2}}}},
 		{peer{name: "redsync"}, []sample{{figures: []float64{20, 2, 3}, failures: 1, failure: "late"}, {figures: []float64{20, 2, 3}, overlaps: 2}}},

@@ -25,19 +25,16 @@ type task struct {
 	Load   string // a key of loads, or httpLoad
 	Name   string // prefix of the keys
 
-	Keys       int
 	Goroutines int
-	OwnKeys    bool          // whether each goroutine has its own keys
 	Hold       time.Duration // how long each lock is held
-	Settle     time.Duration // delay before commands are counted
-	Time       time.Duration // duration of the load, of each wait in a crowd, or of the counting
+	Time       time.Duration // duration of the load, or of each wait in a crowd
 	Timeout    time.Duration // extra time for calls that still wait after Time
 }
 
 // A message is a value that a worker writes to its standard output. From its standard input, the
-// worker reads the instructions "go" and "end".
+// worker reads the instruction "go".
 type message struct {
-	Kind   string // "ready", "start" (the worker holds its keys), "counted" or "report"
+	Kind   string // "ready" or "report"
 	Report report `json:"Report,omitzero"`
 }
 
@@ -48,21 +45,13 @@ type report struct {
 	FailedWaits []int64 // how long each failed call of Lock waited, in ns
 	Failures    int     // number of failed calls of Lock and unlock
 	Failure     string  // error message of one failed call
-	Sent, Pings int64
-	InitialSent int64 // commands sent during Settle
+	Sent        int64
 
-	Took       time.Duration // time until all calls of Lock had returned
-	Lost       int           // number of locks that were lost while they were held
-	CPU        time.Duration // CPU time used while commands were counted
-	Goroutines int           // number of goroutines at the end of the counting
+	Took time.Duration // time until all calls of Lock had returned
 }
 
 var loads = map[string]func(*worker){
 	"contend": (*worker).contend,
-	"relay":   (*worker).relay,
-	"keep":    (*worker).keep,
-	"wait":    (*worker).wait,
-	"leases":  (*worker).leases,
 	"crowd":   (*worker).crowd,
 }
 
@@ -126,7 +115,7 @@ func (w *worker) open() error {
 	var warm sync.WaitGroup
 	for g := range w.Goroutines {
 		warm.Go(func() {
-			if _, unlock, err := w.locker.Lock(ctx, fmt.Sprintf("%s:warm:%d:%d", w.Name, os.Getpid(), g)); err == nil {
+			if unlock, err := w.locker.Lock(ctx, fmt.Sprintf("%s:warm:%d:%d", w.Name, os.Getpid(), g)); err == nil {
 				_ = unlock()
 			}
 		})
@@ -137,14 +126,14 @@ func (w *worker) open() error {
 
 func (w *worker) notify(kind string) { _ = w.out.Encode(message{Kind: kind}) }
 
-// lock holds a key while held runs. It reports whether it acquired the key.
-func (w *worker) lock(ctx context.Context, key int, held func()) bool {
-	t, err := w.acquire(ctx, key)
+// lock holds the key for the Hold of the task. It reports whether it acquired the key.
+func (w *worker) lock(ctx context.Context) bool {
+	t, err := w.acquire(ctx)
 	if err != nil {
 		w.fail(err)
 		return false
 	}
-	held()
+	time.Sleep(w.Hold)
 	w.release(t)
 	return true
 }
@@ -152,21 +141,20 @@ func (w *worker) lock(ctx context.Context, key int, held func()) bool {
 // A heldKey is a key that the worker holds.
 type heldKey struct {
 	hold   hold
-	held   context.Context
 	unlock func() error
 }
 
-// acquire locks a key. The caller decides whether an error counts as a failure.
-func (w *worker) acquire(ctx context.Context, key int) (heldKey, error) {
-	h := hold{Key: key, Requested: time.Now().UnixNano()}
-	held, unlock, err := w.locker.Lock(ctx, fmt.Sprintf("%s:%d", w.Name, key))
+// acquire locks the key. The caller decides whether an error counts as a failure.
+func (w *worker) acquire(ctx context.Context) (heldKey, error) {
+	h := hold{Requested: time.Now().UnixNano()}
+	unlock, err := w.locker.Lock(ctx, w.Name+":key")
 	h.From = time.Now().UnixNano()
 	if err != nil {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.report.FailedWaits = append(w.report.FailedWaits, h.From-h.Requested)
 	}
-	return heldKey{h, held, unlock}, err
+	return heldKey{h, unlock}, err
 }
 
 // release unlocks a key and records the hold.

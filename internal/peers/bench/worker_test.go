@@ -12,9 +12,9 @@ import (
 	"github.com/stretchr/testify/assert"
 )
 
-type lockFunc func(ctx context.Context, key string) (context.Context, func() error, error)
+type lockFunc func(ctx context.Context, key string) (func() error, error)
 
-func (f lockFunc) Lock(ctx context.Context, key string) (context.Context, func() error, error) {
+func (f lockFunc) Lock(ctx context.Context, key string) (func() error, error) {
 	return f(ctx, key)
 }
 
@@ -31,40 +31,19 @@ func newWorker(t task, l locker, instructions ...string) *worker {
 	return w
 }
 
-func TestLeasesCountsLostLocksAndFailures(t *testing.T) {
-	ended, end := context.WithCancel(t.Context())
-	end()
-	l := lockFunc(func(ctx context.Context, key string) (context.Context, func() error, error) {
-		switch key {
-		case "k:0", "k:4":
-			return ended, unlocked, nil
-		case "k:3":
-			return nil, nil, errTest
-		}
-		return ctx, unlocked, nil
-	})
-
-	w := newWorker(task{Name: "k", Keys: 8, Goroutines: 3, Timeout: time.Minute}, l, "go", "go", "end")
-	w.leases()
-	assert.Equal(t, 2, w.report.Lost)
-	assert.Equal(t, 1, w.report.Failures)
-	assert.Len(t, w.report.Holds, 7)
-	assert.Zero(t, overlaps(w.report.Holds), "keys are distinct")
-}
-
 func TestCrowdDoesNotCountTimeoutsAsFailures(t *testing.T) {
 	var calls atomic.Int64
-	l := lockFunc(func(ctx context.Context, _ string) (context.Context, func() error, error) {
+	l := lockFunc(func(ctx context.Context, _ string) (func() error, error) {
 		switch calls.Add(1) {
 		case 1:
-			return ctx, unlocked, nil
+			return unlocked, nil
 		case 2:
-			return ctx, func() error { return errTest }, nil
+			return func() error { return errTest }, nil
 		case 3:
-			return nil, nil, errTest
+			return nil, errTest
 		}
 		<-ctx.Done()
-		return nil, nil, ctx.Err()
+		return nil, ctx.Err()
 	})
 
 	w := newWorker(task{Goroutines: 5, Time: 100 * time.Millisecond}, l, "go")
