@@ -52,3 +52,26 @@ func TestDoAcceptsGinsContext(t *testing.T) {
 		assert.Equal(t, http.StatusCreated, w.Code)
 	}
 }
+
+func TestDoKeepsGinsValuesAfterGinReusesItsContext(t *testing.T) {
+	for _, key := range []string{"guarded", "other"} {
+		locks := memlock.New()
+		var contexts []context.Context
+		c, router := gin.CreateTestContext(httptest.NewRecorder())
+		router.Use(ginlock.New(locks, keyfuncs.Const("guarded")))
+		router.POST("/:tenant", func(c *gin.Context) {
+			c.Set("tenant", c.Param("tenant"))
+			assert.NoError(t, lock.Do(c, locks, key, lock.Options{}, func(ctx context.Context) error {
+				assert.Equal(t, c.Param("tenant"), ctx.Value("tenant"), key)
+				contexts = append(contexts, ctx)
+				return nil
+			}))
+		})
+
+		for _, path := range []string{"/acme", "/globex"} {
+			c.Request = httptest.NewRequest(http.MethodPost, path, nil)
+			router.HandleContext(c)
+		}
+		assert.Equal(t, "acme", contexts[0].Value("tenant"), key)
+	}
+}

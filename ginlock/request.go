@@ -16,8 +16,6 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 )
 
-func init() { ginctx.RequestKey = gin.ContextRequestKey }
-
 // Request returns the copy of c.Request that key functions receive. The copy has gin's
 // parameters as path values, and the values for [Value] in its context. Its Pattern is gin's
 // route, unless an outer router has set one. Use Request to derive a key outside the guard,

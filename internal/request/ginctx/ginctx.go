@@ -17,6 +17,10 @@ type RouteKey struct{}
 // during initialization. It stays nil in a program without ginlock.
 var RequestKey any
 
+// Snapshot converts gin's Context to a context that stays valid after gin has reused the original.
+// Like RequestKey, it stays nil in a program without ginlock.
+var Snapshot func(context.Context) context.Context
+
 // Value is like ctx.Value. If ctx is or descends from gin's Context, Value also searches the
 // context of that request, which gin does only with ContextWithFallback.
 func Value(ctx context.Context, key any) any {
@@ -35,11 +39,12 @@ func Request(ctx context.Context) context.Context {
 	return ctx
 }
 
-// Unwrap returns the context of gin's request if ctx is gin's Context itself, and otherwise ctx.
-// Unlike Request, it keeps a descendant, which can have its own deadline and values.
+// Unwrap returns the context of gin's request, with a copy of gin's values, if ctx is gin's Context
+// itself. Otherwise it returns ctx. Unlike Request, it keeps a descendant, which can have its own
+// deadline and values.
 func Unwrap(ctx context.Context) context.Context {
-	if _, isGin := ctx.(interface{ FullPath() string }); isGin {
-		return Request(ctx)
+	if _, isGin := ctx.(interface{ FullPath() string }); isGin && Snapshot != nil {
+		return Snapshot(ctx)
 	}
 	return ctx
 }
