@@ -269,6 +269,7 @@ func TestEndOfUpstreamStream(t *testing.T) {
 		{name: "no last empty line", events: finishEvent + "data: [DONE]", delivered: true, replayed: true},
 		{name: "one of two choices", events: tokenEvent + strings.Replace(finishEvent, "0", "1", 1)},
 		{name: "clean end in a line", events: tokenEvent + finishEvent + `data: {"partial`},
+		{name: "a failure as finish_reason", events: tokenEvent + strings.Replace(finishEvent, "stop", "insufficient_system_resource", 1)},
 		{name: "empty"},
 		{name: "early clean end", events: tokenEvent},
 		{name: "endless line", events: tokenEvent + "data: " + large},

@@ -3,6 +3,7 @@ package modelapi
 import (
 	"bytes"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/reqlock/reqlock/internal/base/jsonscan"
@@ -81,6 +82,16 @@ func (q *requestReader) acceptsStreamOptions(r *http.Request) bool {
 	return q.chat.hasMessages && !q.mayBeAnthropic(r) && !pathEndsWith(r, cohereChat)
 }
 
+// failureReasons are the values of finish_reason for an answer that the provider has failed to
+// complete. A limit, a filter or an unknown reason is not a failure.
+var failureReasons = []string{
+	"error",
+	"abort",                        // vLLM
+	"aborted",                      // DeepSeek
+	"insufficient_system_resource", // DeepSeek
+	"network_error",                // Z.ai
+}
+
 // A chatEvent is a chunk or a whole body. It also supplies the usage of unknown APIs, because
 // many of them report usage in the same way.
 type chatEvent struct {
@@ -109,7 +120,7 @@ func (e *chatEvent) collect(v value, _ *hints) {
 		e.choices.current.index, _ = v.count()
 	case ".choices.#.finish_reason":
 		e.choices.current.finished = v.hasText()
-		e.failed = e.failed || v.is("error")
+		e.failed = e.failed || slices.ContainsFunc(failureReasons, v.is)
 	case ".choices.#.delta.tool_calls.#.function.arguments":
 		e.endsCall = v.Len > jsonscan.MaxText || bytes.HasSuffix(v.Text, []byte("}"))
 	case ".choices.#":

@@ -69,6 +69,27 @@ func TestCompletenessInEveryStack(t *testing.T) {
 	}
 }
 
+func TestFinishReasonDecidesReplay(t *testing.T) {
+	t.Parallel()
+	retryAfter := func(reason string) string {
+		s := serve(t, setup{handler: func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Type", "text/event-stream")
+			fmt.Fprint(w, `data: {"choices":[{"delta":{"content":"Half"}}]}`+"\n\n")
+			fmt.Fprintf(w, `data: {"choices":[{"finish_reason":%q}]}`+"\n\ndata: [DONE]\n\n", reason)
+		}})
+		s.send(key("k"))
+		s.free()
+		return s.get(key("k")).Text
+	}
+
+	for _, reason := range []string{"error", "insufficient_system_resource", "aborted", "network_error", "abort"} {
+		assert.Contains(t, retryAfter(reason), "cut_short", reason)
+	}
+	for _, reason := range []string{"length", "sensitive", "model_context_window_exceeded", "repetition", "unknown"} {
+		assert.Contains(t, retryAfter(reason), "Half", reason)
+	}
+}
+
 func TestRPCStatusCodeDecidesReplay(t *testing.T) {
 	t.Parallel()
 	frame := func(flags byte, payload string) string {

@@ -94,6 +94,9 @@ func scanRawLines(p []byte, atEOF bool) (n int, line []byte, err error) {
 	return n, p[:n], nil
 }
 
+// failureReasons are the values of finish_reason with which providers report their own failure.
+var failureReasons = []string{"error", "abort", "aborted", "insufficient_system_resource", "network_error"}
+
 // progress is the state of an answer after the events so far.
 type progress struct {
 	done      bool           // [DONE] has arrived
@@ -116,7 +119,7 @@ func (p *progress) add(data []byte) {
 	for _, choice := range gjson.Get(text, "choices").Array() {
 		index := choice.Get("index").Int()
 		reason := choice.Get("finish_reason").Str
-		p.failed = p.failed || reason == "error"
+		p.failed = p.failed || slices.Contains(failureReasons, reason)
 		if index >= 0 && index < maxChoices {
 			p.finished[index] = p.finished[index] || reason != ""
 		}
