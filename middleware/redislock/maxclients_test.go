@@ -55,7 +55,7 @@ func withAndWithoutTLS(t *testing.T, test func(*testing.T, *redistest.Server, *r
 	withTransports(t, []string{"TCP", "TLS"}, test)
 }
 
-// withTransports is like withAndWithoutTLS, but also knows the transport "tunnel".
+// withTransports is like withAndWithoutTLS, but also knows the transports "tunnel" and "Dragonfly".
 func withTransports(t *testing.T, names []string, test func(*testing.T, *redistest.Server, *redis.Client)) {
 	t.Parallel()
 	for _, name := range names {
@@ -66,7 +66,7 @@ func withTransports(t *testing.T, names []string, test func(*testing.T, *rediste
 
 			o := &redis.Options{Addr: server.Addr(), PoolSize: 20}
 			switch name {
-			case "TLS":
+			case "TLS", "Dragonfly":
 				o.Addr = tlsAddr
 				o.TLSConfig = trust
 			case "tunnel":
@@ -75,6 +75,9 @@ func withTransports(t *testing.T, names []string, test func(*testing.T, *rediste
 
 			o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
 				conn, err := redis.NewDialer(o)(ctx, network, addr)
+				if err != nil && name == "Dragonfly" {
+					return nil, handshakeWithFullDragonfly()
+				}
 				if socket, ok := conn.(syscall.Conn); ok {
 					return distantSocket{distantConn{conn}, socket}, nil
 				}
@@ -84,6 +87,17 @@ func withTransports(t *testing.T, names []string, test func(*testing.T, *rediste
 			test(t, server, newClient(t, o))
 		})
 	}
+}
+
+// handshakeWithFullDragonfly returns the error of a TLS handshake with a server that sends its
+// refusal in the clear, like Listener::OnMaxConnectionsReached in Dragonfly.
+func handshakeWithFullDragonfly() error {
+	client, server := net.Pipe()
+	defer server.Close()
+	go func() { _, _ = io.Copy(io.Discard, server) }()
+	go func() { _, _ = io.WriteString(server, "-ERR max number of clients reached\r\n") }()
+
+	return tls.Client(client, &tls.Config{ServerName: "dragonfly"}).Handshake()
 }
 
 // startTunnel returns the address of a proxy that adds TLS. Like stunnel, it resets a client's
@@ -172,7 +186,7 @@ func chatPod(t *testing.T, l lock.Locker) func(user int) int {
 }
 
 func TestChatRecoversFromABurstAtMaxclients(t *testing.T) {
-	withTransports(t, []string{"TCP", "TLS", "tunnel"}, func(t *testing.T, _ *redistest.Server, client *redis.Client) {
+	withTransports(t, []string{"TCP", "TLS", "tunnel", "Dragonfly"}, func(t *testing.T, _ *redistest.Server, client *redis.Client) {
 		for range 6 { // the application's own connections
 			conn := client.Conn()
 			defer conn.Close()

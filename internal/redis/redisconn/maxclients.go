@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"io"
 	"net"
@@ -41,10 +42,11 @@ func isRefusal(reply []byte) bool {
 	return bytes.HasPrefix(reply, []byte("-ERR max number of clients"))
 }
 
-// checkDialError recognises a refusal over TLS, and returns the error to report. A full server closes
+// checkDialError recognises a refusal over TLS, and returns the error to report. A full Redis closes
 // the connection before the TLS handshake, without a message. A proxy without a server can do the same.
 func (cs *Connections) checkDialError(err error) error {
-	if !closedDuringHandshake(err) || cs.sentinelsFailed(err) {
+	refused := closedDuringHandshake(err) || errorReplyDuringHandshake(err)
+	if !refused || cs.sentinelsFailed(err) {
 		return err
 	}
 
@@ -98,6 +100,13 @@ func closedDuringHandshake(err error) bool {
 		return false
 	}
 	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
+}
+
+// errorReplyDuringHandshake reports whether the server has sent an error in the clear instead of its
+// TLS handshake, as a full Dragonfly does. err has only the first five bytes of that reply.
+func errorReplyDuringHandshake(err error) bool {
+	record, ok := base.As[tls.RecordHeaderError](err)
+	return ok && string(record.RecordHeader[:]) == "-ERR "
 }
 
 // sentinelsFailed reports whether a dial has failed before it reached the master. go-redis then joins
