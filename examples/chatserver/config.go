@@ -127,11 +127,11 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	if err := flags.Parse(args); err != nil {
 		return config{}, err
 	}
+	if flags.NArg() > 0 { // The argument can be a secret, as in -api-key Bearer sk-1.
+		return config{}, fmt.Errorf("unexpected argument after %s", lastParsedFlag(flags, args))
+	}
 
 	var errs []error
-	if flags.NArg() > 0 {
-		errs = append(errs, fmt.Errorf("unexpected argument %q", flags.Arg(0)))
-	}
 	if err := checkAddr(c.listen); err != nil {
 		errs = append(errs, fmt.Errorf("-listen %q: %w", c.listen, err))
 	}
@@ -176,6 +176,18 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 		return config{}, err
 	}
 	return c, nil
+}
+
+// lastParsedFlag names the flag after which flags has stopped parsing args.
+func lastParsedFlag(flags *flag.FlagSet, args []string) string {
+	last := "the program's name"
+	for _, arg := range args[:len(args)-flags.NArg()] {
+		name, _, _ := strings.Cut(strings.TrimLeft(arg, "-"), "=")
+		if strings.HasPrefix(arg, "-") && flags.Lookup(name) != nil {
+			last = "-" + name
+		}
+	}
+	return last
 }
 
 func choiceFlag[T ~string](value *T, choices ...T) func(string) error {
@@ -272,11 +284,14 @@ func parseRedis(addr string) (*redis.Options, error) {
 		return nil, errors.New("-redis: " + must)
 	}
 	o, err := redis.ParseURL(addr)
+
+	// A / or ? in the password starts the path or the query, which err quotes. The part of a
+	// password before a # is read as the host.
+	errQuotesPassword := err != nil && strings.Contains(u.Path+u.RawQuery, "@")
+	if errQuotesPassword || strings.Contains(u.Fragment, "@") {
+		return nil, errors.New("-redis: special characters in the password must be percent-encoded, such as %2F for /")
+	}
 	if err != nil {
-		// A / or ? in the password starts the path or the query, which err quotes.
-		if strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") {
-			return nil, errors.New("-redis: special characters in the password must be percent-encoded, such as %2F for /")
-		}
 		return nil, fmt.Errorf("-redis: %s: %w", must, err)
 	}
 	return o, nil

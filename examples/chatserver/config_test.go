@@ -75,7 +75,9 @@ func TestParseConfigErrors(t *testing.T) {
 	const up = "-upstream=http://localhost:1/v1"
 	tests := []struct{ args, message string }{
 		{"-nope", "flag provided but not defined: -nope"},
-		{"extra", `unexpected argument "extra"`},
+		{"extra", "unexpected argument after the program's name"},
+		{"-resume -api-key Bearer secret " + up, "unexpected argument after -api-key"},
+		{"--redis=h:1 secret", "unexpected argument after -redis"},
 		{"-wait", "flag needs an argument: -wait"},
 		{"-wait=3", `invalid value "3" for flag -wait: must be 0 or a duration such as 500ms or 3s`},
 		{"-wait=-1s", `invalid value "-1s" for flag -wait: must be 0 or a duration such as 500ms or 3s`},
@@ -100,6 +102,7 @@ func TestParseConfigErrors(t *testing.T) {
 		{"-redis=redis://u:secret@h:x", "-redis: must be host:port or a URL such as redis://:password@localhost:6379/0"},
 		{"-redis=redis://u:/secret@h:1", "-redis: special characters in the password must be percent-encoded, such as %2F for /"},
 		{"-redis=redis://u:1?secret@h:1", "-redis: special characters in the password must be percent-encoded, such as %2F for /"},
+		{"-redis=redis://u:a@secret#b@h:1", "-redis: special characters in the password must be percent-encoded, such as %2F for /"},
 		{"-redis=http://h", "-redis: must be host:port or a URL such as redis://:password@localhost:6379/0: redis: invalid URL scheme: http"},
 		{"-upstream=", "-upstream: must be an http or https URL without a query, such as https://api.openai.com/v1"},
 		{"-upstream=http://h/v1/chat/completions", "-upstream: must be the base URL: remove /chat/completions"},

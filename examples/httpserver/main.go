@@ -38,9 +38,19 @@ func main() {
 	kind := flag.String("locker", "queue", "`kind` of Locker on Redis, queue or redsync; all pods must use the same")
 	zookeeper := flag.String("zookeeper", "", "comma-separated ZooKeeper `addresses`, to use instead of Redis")
 	flag.Parse()
+
+	// These errors omit the value, because it can contain a password.
 	if flag.NArg() > 0 {
-		log.Fatalf("unexpected argument %q", flag.Arg(0))
+		log.Fatal("unexpected argument: -redis and the other flags take one value each")
 	}
+	isUnixSocket := strings.HasPrefix(*addr, "/")
+	if !isUnixSocket && strings.ContainsAny(*addr, "@=/ ") {
+		log.Fatal("-redis: must be host:port, without a scheme or a password")
+	}
+	if strings.ContainsAny(*zookeeper, "@=") {
+		log.Fatal("-zookeeper: must be a list of host:port, without a password")
+	}
+
 	if *kind != "queue" && *kind != "redsync" {
 		log.Fatalf("-locker %q: must be queue or redsync", *kind)
 	}

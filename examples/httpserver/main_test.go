@@ -110,3 +110,19 @@ func TestStartFails(t *testing.T) {
 		assert.Contains(t, p.Output(), want)
 	}
 }
+
+func TestStartErrorsHideThePassword(t *testing.T) {
+	t.Parallel()
+	addr := redistest.Start(t).Addr()
+	for _, c := range []struct{ flag, value string }{
+		{"-redis", "redis://default:secret@" + addr + "/0"},
+		{"-redis", addr + ",password=secret"},
+		{"-redis", addr + " secret"},
+		{"-zookeeper", "user:secret@" + addr},
+	} {
+		p := start(t, strings.Fields(c.flag+" "+c.value)...)
+		assert.Equal(t, 1, p.ExitCode())
+		assert.Contains(t, p.Output(), c.flag)
+		assert.NotContains(t, p.Output(), "secret")
+	}
+}

@@ -54,7 +54,7 @@ func run(ctx context.Context, cfg config) error {
 		return err
 	}
 
-	db, err := pgxpool.New(context.Background(), cfg.databaseURL)
+	db, err := openDatabase(ctx, cfg.databaseURL)
 	if err != nil {
 		return fmt.Errorf("DATABASE_URL: %w", err)
 	}

@@ -42,8 +42,8 @@ func main() {
 	flag.StringVar(&c.listen, "listen", "127.0.0.1:8080", "`address` of the shop; not used with -demo")
 	flag.BoolVar(&c.demo, "demo", false, "compare three kinds of protection, and exit")
 	flag.Parse()
-	if flag.NArg() > 0 {
-		fmt.Fprintf(os.Stderr, "shop: unexpected argument %q\n", flag.Arg(0))
+	if flag.NArg() > 0 { // The argument can contain a password.
+		fmt.Fprintln(os.Stderr, "shop: unexpected argument: pass the database with -db, in quotes if the value has spaces")
 		os.Exit(2)
 	}
 	gin.SetMode(gin.ReleaseMode)
@@ -67,7 +67,7 @@ func run(ctx context.Context, c config, out io.Writer) error {
 		c.db = url
 	}
 
-	pool, err := pgxpool.New(ctx, c.db)
+	pool, err := openDatabase(ctx, c.db)
 	if err != nil {
 		return fmt.Errorf("-db: %w", err)
 	}

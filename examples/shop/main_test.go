@@ -3,7 +3,9 @@ package main
 import (
 	"context"
 	"net/http"
+	"net/http/httptest"
 	"os"
+	"os/exec"
 	"strings"
 	"testing"
 	"time"
@@ -16,6 +18,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
+	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
@@ -120,4 +123,23 @@ func TestCancelledRequestStillWaitsForTheStandby(t *testing.T) {
 	cancel()
 	pgtest.Exec(t, db, "SELECT pg_cancel_backend(pid) FROM "+waiting) // in place of the standby's reply
 	require.NoError(t, <-done, "the context has cancelled the commit")
+}
+
+func TestStartErrorsHideThePassword(t *testing.T) {
+	server := httptest.NewServer(nil)
+	server.Close()
+	closed := server.Listener.Addr().String()
+	shop := proctest.Build(t, "github.com/reqlock/reqlock/examples/shop")
+
+	for _, args := range [][]string{
+		{"-db", "postgres://user:a@secret@" + closed + "/shop"},
+		{"-db", "postgres://user:a@" + closed + "/secret@" + closed + "/shop"},
+		{"-db", "password=a secret"},
+		{"-db", "user=shop", "password=secret"},
+	} {
+		p := proctest.Start(t, exec.Command(shop, args...))
+		assert.NotZero(t, p.ExitCode())
+		assert.Contains(t, p.Output(), "-db")
+		assert.NotContains(t, p.Output(), "secret")
+	}
 }

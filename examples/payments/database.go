@@ -1,0 +1,44 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+)
+
+// ambiguousURL matches a URL whose password may have an unescaped @ or /. pgx reads parts of such a
+// password as the host or the database. The URL can also be valid, as with ?user=shop@example.com.
+var ambiguousURL = regexp.MustCompile(`://.*[@/].*@`)
+
+// openDatabase is like pgxpool.New, but hides the errors that can contain a part of the password.
+func openDatabase(ctx context.Context, url string) (*pgxpool.Pool, error) {
+	const advice = "check its parameters, and percent-encode the password, such as %40 for @ and %2F for /"
+
+	options, err := pgxpool.ParseConfig(url)
+	if err != nil || hasPasswordPart(options.ConnConfig.Host) {
+		return nil, errors.New("the value is invalid: " + advice)
+	}
+
+	db, err := pgxpool.NewWithConfig(context.Background(), options)
+	if err != nil || !ambiguousURL.MatchString(url) {
+		return db, err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
+	defer cancel()
+	if err := db.Ping(ctx); err != nil {
+		db.Close()
+		return nil, errors.New("cannot connect with this URL: " + advice)
+	}
+	return db, nil
+}
+
+// hasPasswordPart reports whether host starts with the end of a password, which must not reach DNS.
+func hasPasswordPart(host string) bool {
+	isUnixSocket := strings.HasPrefix(host, "/")
+	return !isUnixSocket && strings.Contains(host, "@")
+}

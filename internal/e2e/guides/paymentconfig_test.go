@@ -1,0 +1,33 @@
+package guides_test
+
+import (
+	"net/http"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+
+	"github.com/reqlock/reqlock/internal/testkit/pgtest"
+)
+
+func TestPaymentServiceHidesThePasswordOfAnInvalidDatabaseURL(t *testing.T) {
+	t.Parallel()
+	server := serve(t, http.NotFoundHandler())
+	server.Close()
+	closed := server.Listener.Addr().String()
+	startWith := func(databaseURL string) (output string) {
+		return failedStart(t, buildExample(t, "payments"), "DATABASE_URL="+databaseURL, "PROVIDER_URL="+server.URL, "WEBHOOK_SECRET=a")
+	}
+
+	for _, databaseURL := range []string{
+		"postgres://user:a@secret@" + closed + "/shop",
+		"postgres://user:a@" + closed + "/secret@" + closed + "/shop",
+		"postgres://user:secret/a@" + closed + "/shop",
+		"password=a secret",
+	} {
+		output := startWith(databaseURL)
+		assert.Contains(t, output, "DATABASE_URL")
+		assert.NotContains(t, output, "secret")
+	}
+
+	assert.Contains(t, startWith(pgtest.Database(t)+"&application_name=shop@pod"), "table of schema.sql", "a valid URL can have a second @")
+}
