@@ -1,6 +1,6 @@
 import { chat } from "/page/api.js";
 import { checkStatus } from "/page/status.js";
-import { answering, explain, ownRun, seconds, tally, timing } from "/page/words.js";
+import { answering, explain, failureOf, ownRun, seconds, tally, timing } from "/page/words.js";
 
 // The demo model quotes the question, so a short question keeps a scene short.
 const questions = [
@@ -24,7 +24,10 @@ const races = {
 export async function race(name, model) {
   const buttons = document.querySelectorAll("[data-race]");
   if (buttons[0].ariaDisabled === "true") return;
-  for (const b of buttons) b.ariaDisabled = "true"; // A disabled button would lose the focus.
+  for (const b of buttons) {
+    b.ariaDisabled = "true"; // A disabled button would lose the focus.
+    b.classList.toggle("primary", b.getAttribute("data-race") === name);
+  }
 
   const tabs = races[name].map(([user, session, i], n) => new Tab(n + 1, user, session, questions[i]));
   document.getElementById("tabs").replaceChildren(...tabs.map((t) => t.element));
@@ -47,7 +50,7 @@ export async function race(name, model) {
 
 // drawSum counts the answers that have started, so a saving appears before they end.
 function drawSum(tabs) {
-  const text = tabs.some((t) => t.role) ? tally(tabs) : "";
+  const text = tabs.some((t) => t.role || t.failure) ? tally(tabs) : "";
   const sum = document.getElementById("sum");
   if (sum.textContent !== text) sum.textContent = text;
 }
@@ -107,8 +110,7 @@ class Tab {
       this.done = timing(this.role, this.started, first, this.ended, finishReason);
     } catch (err) {
       this.ended = elapsed();
-      this.failed = true;
-      this.interrupted = err.code === "interrupted";
+      this.failure = failureOf(err);
       this.done = explain(err);
       checkStatus();
     }
@@ -118,13 +120,13 @@ class Tab {
   draw(now, end) {
     const until = this.ended ?? now;
     const waited = this.started ?? until;
-    const mark = this.failed ? 3 : 0; // minimum width of the red part, in percent
+    const mark = this.failure ? 3 : 0; // minimum width of the red part, in percent
     this.waiting.className = "waiting";
-    this.answering.className = this.failed ? "refused" : ownRun(this.role) ? "answering" : "joined";
+    this.answering.className = this.failure ? "refused" : ownRun(this.role) ? "answering" : "joined";
     this.waiting.style.width = `${Math.max(0, (100 * waited) / end - mark)}%`;
     this.answering.style.width = `${Math.max(mark, (100 * (until - waited)) / end)}%`;
     const status = this.done ?? (this.started === undefined ? `waiting… ${seconds(now)}` : answering(this.role));
     if (this.status.textContent !== status) this.status.textContent = status;
-    this.element.dataset.state = this.done ? (this.failed ? "refused" : "done") : this.started === undefined ? "waiting" : "answering";
+    this.element.dataset.state = this.done ? (this.failure ? "refused" : "done") : this.started === undefined ? "waiting" : "answering";
   }
 }

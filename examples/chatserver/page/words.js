@@ -6,6 +6,10 @@ const earlyEndings = new Map([
   ["model_length", "cut off at the token limit"],
   ["content_filter", "cut off by a content filter"],
   ["error", "cut off by an error"],
+  ["abort", "cut off by an error"],
+  ["aborted", "cut off by an error"],
+  ["insufficient_system_resource", "cut off by an error"],
+  ["network_error", "cut off by an error"],
 ]);
 
 // timing describes a finished answer. Times are in ms since the message was sent.
@@ -26,18 +30,33 @@ export function ownRun(role) {
   return role !== "joined" && role !== "replayed";
 }
 
-// tally summarizes how often the model ran for the tabs of a scene.
+// tally summarizes how often the model ran for the tabs of a scene, and which messages got no answer.
 // An answer that was stopped or has failed has still cost its model call.
 export function tally(tabs) {
   const started = tabs.filter((tab) => tab.role);
-  const answers = started.filter((tab) => !tab.failed);
+  const answers = started.filter((tab) => !tab.failure);
   const runs = started.filter((tab) => ownRun(tab.role)).length;
   const saved = answers.filter((tab) => !ownRun(tab.role)).length;
   const saving = saved > 0 ? `: ${count(saved, "call")} saved` : "";
 
-  const interruptedEarly = tabs.some((tab) => tab.interrupted && !tab.role);
+  const interruptedEarly = tabs.some((tab) => tab.failure === "stopped" && !tab.role);
   const caveat = interruptedEarly ? " The stopped message may have called the model too." : "";
-  return `${count(answers.length, "answer")} from ${count(runs, "model call")}${saving}.${caveat}`;
+  return `${count(answers.length, "answer")} from ${count(runs, "model call")}${saving}.${tallyFailures(tabs)}${caveat}`;
+}
+
+function tallyFailures(tabs) {
+  let text = "";
+  for (const failure of ["rejected", "stopped", "failed"]) {
+    const messages = tabs.filter((tab) => tab.failure === failure).length;
+    if (messages > 0) text += ` ${count(messages, "message")} ${failure}.`;
+  }
+  return text;
+}
+
+// failureOf returns the word under which tally counts a message that has ended with err.
+export function failureOf(err) {
+  if (err.code === "interrupted") return "stopped";
+  return err.status === 429 || denials.has(err.code) ? "rejected" : "failed";
 }
 
 function count(n, thing) {

@@ -171,7 +171,7 @@ func TestPageTwoTabs(t *testing.T) {
 		sum          string
 	}{
 		{"one session waits", waiting, "same", oneWaits, bothDone, []string{"leader", "queued"}, "2 answers from 2 model calls."},
-		{"one session is rejected", rejecting, "same", `true`, oneIsBusy, []string{"leader"}, "1 answer from 1 model call."},
+		{"one session is rejected", rejecting, "same", `true`, oneIsBusy, []string{"leader"}, "1 answer from 1 model call. 1 message rejected."},
 		{"two users do not wait", rejecting, "users", bothRun, bothDone, []string{"leader", "leader"}, "2 answers from 2 model calls."},
 		{"one message, twice", waiting, "twice", bothRun, bothDone, []string{"joined", "leader"}, shared},
 		{"one message, twice, without waiting", rejecting, "twice", bothRun, bothDone, []string{"joined", "leader"}, shared},
@@ -226,8 +226,11 @@ func TestPageFiveTabs(t *testing.T) {
 	b := openPage(t, startPod(t, "-wait", "500ms"))
 	b.do(chromedp.Click(chromedp.CSS("[data-race=crowd]")))
 	b.until(`document.querySelectorAll(".tab[data-state=done], .tab[data-state=refused]").length === 5`)
-	assert.NotEmpty(t, b.texts(".tab[data-state=done]"))
-	assert.NotEmpty(t, b.texts(".tab[data-state=refused]"))
+
+	answers := len(b.texts(".tab[data-state=done]"))
+	assert.NotZero(t, answers)
+	assert.Regexp(t, fmt.Sprintf(`^%d answers? from .*\. %d messages? rejected\.$`, answers, 5-answers), b.texts("#sum")[0])
+	assert.Equal(t, []string{"Five messages"}, b.texts("[data-race].primary"))
 }
 
 func TestPageReplays(t *testing.T) {
@@ -256,7 +259,7 @@ func TestPageInterrupts(t *testing.T) {
 	b.do(chromedp.Click(chromedp.CSS("[data-race=same]")))
 	b.until(`document.querySelectorAll(".tab[data-state=done]").length === 1 && document.querySelectorAll(".tab[data-state=refused]").length === 1`)
 	assert.Equal(t, []string{"Stopped by another tab or by a newer message."}, b.texts(".tab[data-state=refused] .status"))
-	assert.Regexp(t, `^1 answer from (2 model calls\.|1 model call\. The stopped message may have called the model too\.)$`, b.texts("#sum")[0])
+	assert.Regexp(t, `^1 answer from (2 model calls\. 1 message stopped\.|1 model call\. 1 message stopped\. The stopped message may have called the model too\.)$`, b.texts("#sum")[0])
 }
 
 func TestPageCountsTheModelCallOfAStoppedAnswer(t *testing.T) {
@@ -267,7 +270,7 @@ func TestPageCountsTheModelCallOfAStoppedAnswer(t *testing.T) {
 
 	b.until(`(fetch("/v1/sessions/tabs/stop", { method: "POST", headers: { "X-User-ID": "alice" } }), true)`)
 	b.until(`document.querySelectorAll(".tab[data-state=refused]").length === 2`)
-	assert.Equal(t, []string{"0 answers from 1 model call."}, b.texts("#sum"))
+	assert.Equal(t, []string{"0 answers from 1 model call. 2 messages stopped."}, b.texts("#sum"))
 }
 
 func TestPageStopsOnlyItsOwnMessage(t *testing.T) {
