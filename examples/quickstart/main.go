@@ -23,7 +23,9 @@ func main() {
 
 	router := gin.Default()
 	router.Use(ginlock.QuietAborts()) // a response that the guard aborts is not a crash
-	router.Use(ginlock.New(locks, keyfuncs.PathValue("order"), middleware.WithWait(time.Second)))
+	router.Use(ginlock.New(locks, keyfuncs.PathValue("order"),
+		middleware.WithWait(time.Second),
+		middleware.WithDetach(time.Minute))) // a disconnect does not cancel a running payment
 	router.POST("/orders/:order/pay", func(c *gin.Context) {
 		// A waiting request runs afterwards, so first check that the order is unpaid.
 		time.Sleep(3 * time.Second) // charge the card

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -20,6 +21,7 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
@@ -28,9 +30,20 @@ import (
 func flashSale(locks lock.Locker, buy http.HandlerFunc) http.Handler {
 	mux := http.NewServeMux()
 	item := keyfuncs.Join(keyfuncs.Const("item"), keyfuncs.PathValue("item"))
-	guarded := httplock.New(locks, item, middleware.WithWait(30*time.Second), middleware.WithMaxQueue(300))
+	guarded := httplock.New(locks, item,
+		middleware.WithWait(30*time.Second),
+		middleware.WithMaxQueue(300),
+		middleware.WithDetach(time.Minute))
 	mux.Handle("POST /items/{item}/buy", guarded(http.HandlerFunc(buy)))
 	return mux
+}
+
+func TestBuyerWhoRetriesGetsOneItem(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var purchase twoWrites
+		disconnectAndRetry(t, flashSale(memlock.New(), purchase.ServeHTTP), "POST /items/7/buy")
+		purchase.assertRuns(t, 1)
+	})
 }
 
 func TestFlashSaleSellsExactlyItsStock(t *testing.T) {

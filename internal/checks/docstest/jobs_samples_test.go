@@ -10,13 +10,14 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // This file holds the code of docs/guides/jobs.md.
 
 func reindexJob(ctx context.Context, locks lock.Locker, reindex func(context.Context) error) error {
-	err := lock.Do(ctx, locks, "job:reindex", lock.Options{Wait: time.Minute}, reindex)
+	err := lock.Do(context.WithoutCancel(ctx), locks, "job:reindex", lock.Options{Wait: time.Minute}, reindex)
 	return err
 }
 
@@ -26,34 +27,58 @@ type shop struct {
 }
 
 func (s *shop) ship(ctx context.Context, order string) error {
-	key, err := orderKey(order)
-	if err != nil {
-		return err
-	}
+	key := keyfuncs.Key("order", order)
 	return lock.Do(ctx, s.locks, key, lock.Options{Wait: time.Minute}, func(ctx context.Context) error {
 		return s.sendParcel(ctx, order) // loads the order, and skips it if it is shipped
 	})
 }
 
+func (s *shop) shipNightly(ctx context.Context, orders []string) error {
+	for _, order := range orders {
+		if err := ctx.Err(); err != nil {
+			return err // SIGTERM stops the job only between two orders.
+		}
+		if err := s.ship(context.WithoutCancel(ctx), order); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func shipRoute(locks lock.Locker, shipHandler http.HandlerFunc) http.Handler {
 	mux := http.NewServeMux()
 	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
-	mux.Handle("POST /orders/{order}/ship", httplock.New(locks, key)(shipHandler))
+	guarded := httplock.New(locks, key, middleware.WithDetach(time.Minute))
+	mux.Handle("POST /orders/{order}/ship", guarded(shipHandler))
 	return mux
 }
 
-func orderKey(order string) (string, error) {
-	return keyfuncs.Join(keyfuncs.Const("order"), keyPart(order))(nil) // These parts read no request.
+func chatKey(user, chat string) string {
+	key := keyfuncs.Key(user, keyfuncs.Key("chat", chat))
+	return key
 }
 
-// keyPart is like keyfuncs.Const, but an empty value gives an error and not a panic.
-func keyPart(value string) keyfuncs.Func {
-	return func(*http.Request) (string, error) { return value, nil }
-}
+func startExport(locks lock.Locker, background *sync.WaitGroup, userID string, export func(context.Context) error) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		ctx := context.WithoutCancel(r.Context()) // in gin: c.Request.Context()
+		lease, err := locks.Acquire(ctx, keyfuncs.Key("export", userID), lock.Options{})
+		if errors.Is(err, lock.ErrBusy) {
+			http.Error(w, "your export is already running", http.StatusConflict)
+			return
+		}
+		if err != nil {
+			http.Error(w, "try again later", http.StatusServiceUnavailable)
+			return
+		}
 
-func chatKey(user, chat string) (string, error) {
-	session := keyfuncs.Join(keyfuncs.Const("chat"), keyPart(chat)) // as in your ChatConfig
-	return keyfuncs.Join(keyPart(user), session)(nil)
+		background.Go(func() { // a sync.WaitGroup
+			defer lease.Release(ctx)
+			if err := export(lease.Context()); err != nil {
+				slog.Error("export failed", "user", userID, "err", err)
+			}
+		})
+		w.WriteHeader(http.StatusAccepted)
+	}
 }
 
 func sendReceiptLater(locks lock.Locker, background *sync.WaitGroup, sendReceipt func(context.Context) error) http.HandlerFunc {

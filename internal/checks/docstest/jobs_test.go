@@ -46,6 +46,37 @@ func TestJobsRunOneAfterAnother(t *testing.T) {
 	})
 }
 
+func TestJobFinishesAfterSIGTERM(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var index twoWrites
+		assert.NoError(t, reindexJob(cancelledBetweenWrites(t), memlock.New(), index.run))
+		index.assertRuns(t, 1)
+	})
+}
+
+func TestRetryAfterADisconnectShipsOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var parcel twoWrites
+		s := &shop{locks: memlock.New()}
+		s.sendParcel = func(ctx context.Context, _ string) error { return parcel.runUnlessDone(ctx) }
+		route := shipRoute(s.locks, func(_ http.ResponseWriter, r *http.Request) { _ = s.ship(r.Context(), r.PathValue("order")) })
+
+		disconnectAndRetry(t, route, shipRequest)
+		parcel.assertRuns(t, 1)
+	})
+}
+
+func TestSIGTERMStopsTheNightlyJobBetweenOrders(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var parcels twoWrites
+		s := &shop{locks: memlock.New()}
+		s.sendParcel = func(ctx context.Context, _ string) error { return parcels.run(ctx) }
+
+		assert.ErrorIs(t, s.shipNightly(cancelledBetweenWrites(t), []string{"1", "2"}), context.Canceled)
+		parcels.assertRuns(t, 1)
+	})
+}
+
 func TestHandlerAndJobLockTheSameKey(t *testing.T) {
 	server := redistest.Start(t)
 	otherPod := sitetest.OpenLocks(t, server)
@@ -62,7 +93,7 @@ func TestHandlerAndJobLockTheSameKey(t *testing.T) {
 
 	assert.Equal(t, "order:urn%3Ashop%3A42", call(route, shipRequest).Body.String())
 	assert.NoError(t, s.ship(t.Context(), orderWithColons))
-	assert.ErrorIs(t, s.ship(t.Context(), ""), keyfuncs.ErrMissing)
+	assert.Error(t, s.ship(t.Context(), ""))
 }
 
 func TestJobBuildsTheKeyOfAChat(t *testing.T) {
@@ -72,9 +103,25 @@ func TestJobBuildsTheKeyOfAChat(t *testing.T) {
 	mux := http.NewServeMux()
 	mux.Handle("POST /chats/{chat}", httplock.Wrap(guard)(http.HandlerFunc(writeKey)))
 
-	key, err := chatKey("sso:ann", "urn:chat:7")
-	require.NoError(t, err)
+	key := chatKey("sso:ann", "urn:chat:7")
 	assert.Equal(t, key, call(mux, "POST /chats/urn:chat:7", sitetest.Set("X-User-ID", "sso:ann")).Body.String())
+}
+
+func TestExportRefusesASecondStartUntilItEnds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var export twoWrites
+		var background sync.WaitGroup
+		start := startExport(memlock.New(), &background, "ann", export.run)
+
+		assert.Equal(t, http.StatusAccepted, call(start, "POST /exports", sitetest.Context(cancelledBetweenWrites(t))).Code)
+		assert.Equal(t, http.StatusConflict, call(start, "POST /exports").Code)
+		background.Wait()
+		export.assertRuns(t, 1)
+
+		assert.Equal(t, http.StatusAccepted, call(start, "POST /exports").Code)
+		background.Wait()
+		export.assertRuns(t, 2)
+	})
 }
 
 func TestWorkAfterTheHandlerHoldsTheRoutesKey(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"testing"
+	"time"
 
 	"github.com/gin-gonic/gin"
 	"github.com/go-redsync/redsync/v4"
@@ -45,7 +46,7 @@ func routeAfterMigration(router *gin.Engine, rdb *redis.Client, pay gin.HandlerF
 	}
 	defer locks.Close()
 	key := func(r *http.Request) (string, error) { return "order:" + r.PathValue("order"), nil }
-	router.POST("/orders/:order/pay", ginlock.New(locks, key), pay)
+	router.POST("/orders/:order/pay", ginlock.New(locks, key, middleware.WithDetach(time.Minute)), pay)
 	serve(router)
 	return nil
 }

@@ -39,7 +39,7 @@ func userFromContext(mux *http.ServeMux, locks lock.Locker, authenticate func(ht
 		id, _ := r.Context().Value(userIDKey{}).(string) // set by your authenticate
 		return id, nil
 	}
-	guarded := httplock.New(locks, keyfuncs.Join(keyfuncs.Const("user"), user))
+	guarded := httplock.New(locks, keyfuncs.Join(keyfuncs.Const("user"), user), middleware.WithDetach(time.Minute))
 	mux.Handle("POST /checkout", authenticate(guarded(http.HandlerFunc(checkout))))
 }
 

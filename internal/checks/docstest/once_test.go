@@ -2,7 +2,12 @@ package docstest_test
 
 import (
 	"context"
+	"log"
+	"log/slog"
+	"regexp"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -13,12 +18,13 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/once"
 	"github.com/reqlock/reqlock/middleware/pglock"
+	"github.com/reqlock/reqlock/middleware/records"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 // This file holds the code of docs/reference/once.md, and the repair in docs/reference/retries.md.
 
-var _ = []any{repairPayment, onceConsume}
+var _ = repairPayment
 
 func repairPayment(ctx context.Context, recorder *replay.Recorder, locks lock.Locker, key, operationID string, charged bool, receipt replay.Response) error {
 	if charged {
@@ -32,32 +38,108 @@ func onceConsume(ctx context.Context, locks lock.Locker, messageID string, sendI
 	if err != nil {
 		return err
 	}
-	_, _, err = once.Do(ctx, runner, messageID, sendInvoice)
+	_, _, err = once.Do(context.WithoutCancel(ctx), runner, messageID, sendInvoice)
 	return err
 }
 
-func onceSchedule(ctx context.Context, locks lock.Locker, runner *once.Runner, period string, writeReport func(context.Context) (int, error)) error {
-	return lock.Do(ctx, locks, "job:report", lock.Options{}, func(ctx context.Context) error {
-		_, _, err := once.Do(ctx, runner, period, writeReport)
+func TestConsumerFinishesItsMessageAfterSIGTERM(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		var invoice twoWrites
+
+		_ = onceConsume(cancelledBetweenWrites(t), locks, "message", invoice.runWithResult)
+		require.NoError(t, onceConsume(t.Context(), locks, "message", invoice.runWithResult))
+		invoice.assertRuns(t, 1)
+	})
+}
+
+func newReportRunner(t *testing.T, locks lock.Locker) *once.Runner {
+	runner, err := once.New(locks, "reports", 100*24*time.Hour)
+	require.NoError(t, err)
+	return runner
+}
+
+func monthlyReport(ctx context.Context, locks lock.Locker, runner *once.Runner, writeReport func(context.Context) (int, error)) error {
+	now := time.Now().UTC()
+	period := now.Format("2006-01")
+	previous := now.AddDate(0, 0, -now.Day()).Format("2006-01")
+
+	return lock.Do(context.WithoutCancel(ctx), locks, "job:report", lock.Options{}, func(ctx context.Context) error {
+		state, err := runner.State(ctx, previous) // runs nothing
+		if err != nil {
+			return err
+		}
+		if state != records.Complete { // package middleware/records
+			slog.Warn("a report is missing", "period", previous, "state", state)
+		}
+
+		_, _, err = once.Do(ctx, runner, period, writeReport)
 		return err
 	})
 }
 
-func TestScheduledJobDoesNotOverlapItsNextPeriod(t *testing.T) {
-	locks, runs := memlock.New(), 0
-	runner, err := once.New(locks, "reports", time.Hour)
-	require.NoError(t, err)
-	count := func(context.Context) (int, error) { runs++; return runs, nil }
+// sleepUntil advances the fake clock, which starts on 1 January 2000.
+func sleepUntil(month time.Month, day int) {
+	time.Sleep(time.Until(time.Date(2000, month, day, 0, 0, 0, 0, time.UTC)))
+}
 
-	require.NoError(t, onceSchedule(t.Context(), locks, runner, "March", func(ctx context.Context) (int, error) {
-		require.ErrorIs(t, onceSchedule(t.Context(), locks, runner, "April", count), lock.ErrBusy)
-		return count(ctx)
-	}))
+func TestMonthlyJobRunsEachPeriodOnceAndReportsAGap(t *testing.T) {
+	var logged strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
 
-	for _, period := range []string{"March", "April", "April"} {
-		require.NoError(t, onceSchedule(t.Context(), locks, runner, period, count))
-	}
-	require.Equal(t, 2, runs)
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		runner := newReportRunner(t, locks)
+		var written []time.Month
+		writeReport := func(context.Context) (int, error) {
+			written = append(written, time.Now().UTC().Month())
+			return 0, nil
+		}
+
+		months := []time.Month{time.January, time.March, time.April, time.May}
+		for _, month := range months {
+			for _, day := range []int{1, 30} {
+				sleepUntil(month, day)
+				require.NoError(t, monthlyReport(t.Context(), locks, runner, writeReport))
+			}
+		}
+		require.Equal(t, months, written)
+	})
+
+	missing := regexp.MustCompile(`period=\S+`).FindAllString(logged.String(), -1)
+	require.Equal(t, []string{"period=1999-12", "period=1999-12", "period=2000-02", "period=2000-02"}, missing)
+}
+
+func TestMonthlyJobFinishesAfterSIGTERM(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		runner := newReportRunner(t, locks)
+		var report twoWrites
+
+		_ = monthlyReport(cancelledBetweenWrites(t), locks, runner, report.runWithResult)
+		require.NoError(t, monthlyReport(t.Context(), locks, runner, report.runWithResult))
+		report.assertRuns(t, 1)
+	})
+}
+
+func TestMonthlyJobDoesNotOverlapItsNextPeriod(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		runner := newReportRunner(t, locks)
+		var february twoWrites
+
+		sleepUntil(time.January, 31)
+		require.NoError(t, monthlyReport(t.Context(), locks, runner, func(context.Context) (int, error) {
+			sleepUntil(time.February, 1)
+			require.ErrorIs(t, monthlyReport(t.Context(), locks, runner, february.runWithResult), lock.ErrBusy)
+			return 0, nil
+		}))
+		february.assertRuns(t, 0)
+
+		require.NoError(t, monthlyReport(t.Context(), locks, runner, february.runWithResult))
+		february.assertRuns(t, 1)
+	})
 }
 
 func onceInTransaction(ctx context.Context, runner *once.Runner, pool *pgxpool.Pool, messageID string) (int64, bool, error) {

@@ -3,8 +3,11 @@ package existing_test
 import (
 	"cmp"
 	"context"
+	"database/sql"
 	"encoding/json"
 	"errors"
+	"fmt"
+	"log/slog"
 	"net/http"
 	"net/http/httputil"
 	"net/url"
@@ -30,6 +33,40 @@ import (
 // This file holds the recipes that migration.md and locking.md in docs/guides show, and those for sessions,
 // gorilla/mux and ConnectRPC in docs/reference/routers.md.
 
+func addPayment(mux *http.ServeMux, locks lock.Locker, s *shop) {
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
+	guarded := httplock.New(locks, key, middleware.WithWait(30*time.Second), middleware.WithDetach(time.Minute))
+	mux.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(s.pay)))
+}
+
+type shop struct {
+	db     *sql.DB // has the table orders (id text, paid boolean)
+	charge func(ctx context.Context, order string) error
+}
+
+func (s *shop) pay(w http.ResponseWriter, r *http.Request) {
+	if err := s.chargeIfUnpaid(r.Context(), r.PathValue("order")); err != nil {
+		slog.Error("payment not confirmed", "err", err)
+		http.Error(w, "payment not confirmed", http.StatusInternalServerError)
+		return
+	}
+	fmt.Fprintln(w, "paid")
+}
+
+func (s *shop) chargeIfUnpaid(ctx context.Context, order string) error {
+	var paid bool
+	err := s.db.QueryRowContext(ctx, "SELECT paid FROM orders WHERE id = $1", order).Scan(&paid)
+	if err != nil || paid {
+		return err
+	}
+
+	if err := s.charge(ctx, order); err != nil {
+		return err
+	}
+	_, err = s.db.ExecContext(ctx, "UPDATE orders SET paid = true WHERE id = $1", order)
+	return err
+}
+
 type customer struct{ ID string }
 
 func addCheckout(router *gin.Engine, locks lock.Locker, currentUser func(*gin.Context) (*customer, error), checkout gin.HandlerFunc) {
@@ -43,12 +80,13 @@ func addCheckout(router *gin.Engine, locks lock.Locker, currentUser func(*gin.Co
 	}
 	user := ginlock.Value("userID")
 	key := keyfuncs.Join(keyfuncs.Const("user"), user) // All guards of a Locker share its keys.
-	router.POST("/checkout", identify, ginlock.New(locks, key), checkout)
+	router.POST("/checkout", identify, ginlock.New(locks, key, middleware.WithDetach(time.Minute)), checkout)
 }
 
 func addBookings(router *gin.Engine, locks lock.Locker, key keyfuncs.Func, book gin.HandlerFunc) {
 	desk := keyfuncs.Join(keyfuncs.Const("desk"), keyfuncs.PathValue("desk"))
-	router.POST("/desks/:desk/bookings", ginlock.New(locks, key), ginlock.New(locks, desk), book)
+	lockUser := ginlock.New(locks, key, middleware.WithDetach(time.Minute)) // The option belongs on the outer guard.
+	router.POST("/desks/:desk/bookings", lockUser, ginlock.New(locks, desk), book)
 }
 
 func addTransfers(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, transfer, rewriteBalances gin.HandlerFunc) error {

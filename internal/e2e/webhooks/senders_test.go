@@ -1,6 +1,7 @@
 package webhooks_test
 
 import (
+	"context"
 	"crypto"
 	"crypto/hmac"
 	"crypto/rand"
@@ -23,12 +24,14 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -86,7 +89,7 @@ func senders(t *testing.T, locks lock.Locker) []sender {
 		}),
 	}, {
 		name: "GitHub", eventID: keyfuncs.Header("X-GitHub-Delivery"), timeout: 10 * time.Second,
-		options: options(middleware.WithFallback(memlock.New())),
+		options: options(middleware.WithFallback(memlock.New()), middleware.WithDetach(time.Minute)),
 		events:  each(jsonType+"X-GitHub-Event: issues\nX-GitHub-Delivery: guid-{v}\n\n"+`{"action":"{v}","issue":{"id":1}}`, "opened", "closed"),
 		sign: inHeader("X-Hub-Signature-256", func(_ http.Header, body string) string {
 			return "sha256=" + hex.EncodeToString(mac(sha256.New, body))
@@ -106,7 +109,7 @@ func senders(t *testing.T, locks lock.Locker) []sender {
 		}),
 	}, {
 		name: "Twilio", eventID: keyfuncs.Join(keyfuncs.FormValue("MessageSid"), keyfuncs.FormValue("MessageStatus")), timeout: 15 * time.Second,
-		options: options(middleware.WithFallback(memlock.New())),
+		options: options(middleware.WithFallback(memlock.New()), middleware.WithDetach(time.Minute)),
 		events:  each(formType+"\n\nAccountSid=AC1&MessageSid=SM1&MessageStatus={v}", "sent", "failed"),
 		sign: inHeader("X-Twilio-Signature", func(_ http.Header, body string) string {
 			return b64(mac(sha1.New, "https://example.com/"+sortedFields(body, "", "")))
@@ -223,6 +226,36 @@ func TestOutageEndsWithinTheSendersTimeout(t *testing.T) {
 		})
 	}
 	deliveries.Wait()
+}
+
+// A sender that does not retry would lose its event if its disconnect cancelled the handler.
+func TestHandlerOnTheFallbackOutlivesItsSender(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		link.Refuse()
+		locks := sitetest.OpenLinkedLocks(t, link)
+
+		for _, s := range senders(t, locks) {
+			if s.retries {
+				continue
+			}
+
+			connection, disconnect := context.WithCancel(t.Context())
+			stored := 0
+			receiver := s.receiver(t, locks, func(w http.ResponseWriter, r *http.Request) {
+				disconnect()
+				synctest.Wait()
+				if r.Context().Err() == nil {
+					stored++
+					w.WriteHeader(http.StatusNoContent)
+				}
+			})
+			server := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { receiver.ServeHTTP(w, r.WithContext(connection)) })
+
+			s.deliver(server, s.events[0], "0", true)
+			assert.Equal(t, 1, stored, s.name)
+		}
+	})
 }
 
 func TestGuideHasTheTestedSenders(t *testing.T) {
