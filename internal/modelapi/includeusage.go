@@ -53,7 +53,8 @@ type edit struct {
 	text       string
 }
 
-// maxEdits bounds the memory for a body that repeats stream_options.
+// maxEdits bounds the memory for a body that repeats stream_options. Beyond it, only the first
+// members and the last one are edited.
 const maxEdits = 16
 
 // streamOptions finds the edits that turn include_usage on. It edits duplicate members too.

@@ -22,7 +22,7 @@ func chaos(t *testing.T, args ...string) (status int, verdict string) {
 	<-p.Exited()
 	output := strings.TrimSpace(p.Output())
 	if testkit.Soak {
-		t.Log(output) // source of the figures in docs/reference/guarantees.md
+		t.Log(output)
 	}
 	return p.ExitCode(), output[strings.LastIndexByte(output, '\n')+1:]
 }

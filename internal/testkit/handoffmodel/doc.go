@@ -6,7 +6,7 @@
 // RULES.md lists the rules. Comments in this package and in the scripts of middleware/redislock
 // refer to them by number. Before you change a script, change the model and run:
 //
-//	go test -v ./internal/testkit/handoffmodel
+//	go test -tags full -v ./internal/testkit/handoffmodel
 //
 // A violated property is reported with a shortest sequence of steps that leads to it:
 //

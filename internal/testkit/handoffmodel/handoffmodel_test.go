@@ -37,7 +37,7 @@ type exploration struct {
 	config model.Config
 }
 
-// explorations run in every tier.
+// explorations are small enough for the full tier.
 var explorations = []exploration{
 	{"two pods", model.Config{Pods: twoPods, Faults: model.Faults{Cancels: 2}}},
 	{"two pods, crash", model.Config{Pods: twoPods, Faults: model.Faults{Cancels: 1, Crashes: 1}}},
@@ -127,7 +127,7 @@ type mutation struct {
 	breaks  model.Property
 }
 
-// mutations run in every tier.
+// mutations are small enough for the full tier.
 var mutations = []mutation{
 	{"1", model.SkipUncounted, "waiters that are not subscribed are granted", model.Config{Pods: threePods, FrozenClock: true, Faults: model.Faults{Crashes: 1}}, model.NotServed},
 	{"1", model.CountFirst, "the result of PUBLISH counts the subscribers", model.Config{Pods: threePods, Faults: model.Faults{Cuts: 1}}, model.TwoLeases},
