@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"syscall"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -131,3 +132,7 @@ func (c failedConn) RemoteAddr() net.Addr             { return nil }
 func (c failedConn) SetDeadline(time.Time) error      { return nil }
 func (c failedConn) SetReadDeadline(time.Time) error  { return nil }
 func (c failedConn) SetWriteDeadline(time.Time) error { return nil }
+
+// SyscallConn makes go-redis on Unix discard an idle failedConn. go-redis pools the result of a dial
+// whose caller has left, so the error would otherwise fail a command long after the outage.
+func (c failedConn) SyscallConn() (syscall.RawConn, error) { return nil, DialError{c.err} }
