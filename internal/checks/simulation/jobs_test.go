@@ -68,20 +68,21 @@ func (s *simulation) reenter(r *run, step int) (done bool) {
 // serveJob lets a request start a job, so that jobs get the same retries and faults as handlers.
 func (s *simulation) serveJob(do job) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		events, err := do(r.Context(), s.messageOf(r))
+		m := s.messageOf(r)
+		events, err := do(r.Context(), m)
 		if err == nil {
 			respond(w, http.StatusOK, responseBody{Events: events})
 			return
 		}
 
 		var body responseBody
-		body.Error.Code = reasonFor(r.Context(), err)
+		body.Error.Code = reasonFor(r.Context(), m, err)
 		respond(w, http.StatusServiceUnavailable, body)
 	}
 }
 
 // reasonFor converts the error of a job to the reason of a denial.
-func reasonFor(ctx context.Context, err error) string {
+func reasonFor(ctx context.Context, m *message, err error) string {
 	switch {
 	case errors.Is(err, once.ErrOutcomeUnknown):
 		return "outcome_unknown"
@@ -91,9 +92,9 @@ func reasonFor(ctx context.Context, err error) string {
 		return "lost"
 	case errors.Is(err, lock.ErrUnavailable):
 		return "unavailable"
-	case errors.Is(err, lock.ErrBusy):
+	case errors.Is(err, lock.ErrBusy) && m.route != onceRoute:
 		return "session_busy"
-	case errors.Is(err, lock.ErrInterrupted):
+	case errors.Is(err, lock.ErrInterrupted) && m.route != onceRoute:
 		return "interrupted"
 	default:
 		return err.Error()
