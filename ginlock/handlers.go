@@ -30,7 +30,7 @@ type handlers struct {
 	hasInner   bool // whether the request has reached another guard
 	unanswered bool
 	failed     bool
-	written    bool // whether they have written a header that the guard keeps
+	headerOnly bool // whether they have written a header that the guard keeps, and no body
 }
 
 var (
@@ -118,7 +118,7 @@ func (h *handlers) runOnGuardWriter(ctx context.Context, w http.ResponseWriter) 
 	h.failed = len(h.c.Errors) > errorsBefore && !shared.recovered
 	answered := shared.end(h.failed)
 	h.unanswered = !answered
-	h.written = shared.Written() && !shared.discarded
+	h.headerOnly = shared.Size() == 0 && !shared.discarded
 }
 
 // Unanswered reports whether the handlers left the response to outer middleware.

@@ -117,3 +117,35 @@ func TestOuterMiddlewareSeesTheInnerRequest(t *testing.T) {
 	cancel(errShutdown)
 	assert.Equal(t, errShutdown, context.Cause(after.Context()))
 }
+
+// A bufferingWriter holds the body back, as middleware for ETags or compression does.
+type bufferingWriter struct {
+	gin.ResponseWriter
+	body strings.Builder
+}
+
+func (w *bufferingWriter) Write(p []byte) (int, error) { return w.body.Write(p) }
+
+func TestOuterMiddlewareThatBuffersCanStillSetAHeader(t *testing.T) {
+	addETag := func(c *gin.Context) {
+		buffer := &bufferingWriter{ResponseWriter: c.Writer}
+		c.Writer = buffer
+		c.Next()
+
+		c.Header("ETag", buffer.body.String())
+		_, _ = buffer.ResponseWriter.WriteString(buffer.body.String())
+	}
+
+	for name, opt := range map[string]middleware.Option{
+		"detach":   middleware.WithDetach(time.Minute),
+		"max hold": middleware.WithMaxHold(time.Minute),
+	} {
+		router := gin.New()
+		router.POST("/", addETag, ginlock.New(memlock.New(), user, opt), func(c *gin.Context) { c.JSON(http.StatusCreated, "paid") })
+
+		got := send(t, sitetest.Serve(t, router, false), http.MethodPost)
+		require.NoError(t, got.Err, name)
+		assert.Equal(t, http.StatusCreated, got.StatusCode, name)
+		assert.Equal(t, `"paid"`, got.Header.Get("ETag"), name)
+	}
+}
