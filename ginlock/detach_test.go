@@ -140,3 +140,15 @@ func testWritesAfterDisconnect(t *testing.T, http2 bool, path, feature string) {
 		assert.Empty(t, d.finished, "the retry ran the handler")
 	}
 }
+
+func TestDetachAbortsAResponseThatOuterMiddlewareBeganBeforeAPanic(t *testing.T) {
+	begin := func(c *gin.Context) {
+		c.String(http.StatusOK, "first part")
+		c.Writer.Flush()
+	}
+	guard := ginlock.New(memlock.New(), user, middleware.WithDetach(time.Minute))
+	router := gin.New()
+	router.POST("/", gin.Recovery(), begin, guard, func(*gin.Context) { panic("broken") })
+
+	assert.Error(t, send(t, sitetest.Serve(t, router, false), http.MethodPost).Err)
+}

@@ -9,6 +9,7 @@ import (
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/response/detach"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/internal/stores/optional"
 )
 
 // WithDetach lets a handler that has started continue for up to limit after its client has
@@ -20,14 +21,15 @@ import (
 // and are discarded. If the guard notices the disconnect before the handler starts, the handler
 // does not run, except with [WithResume].
 //
-// Put the option on the outermost guard. Do not use it if clients disconnect in order to stop
-// the handler, as some chat pages do.
+// Put the option on the outermost guard. An inner guard's wait for its key then also continues after
+// a disconnect. Omit the option if a disconnect must stop the handler, as with an endless stream.
 //
 // A crash, a lost lease, an interrupt and [WithMaxHold] can still stop a handler between two steps.
 // So can an outer timeout while the client is connected. A payment therefore also needs a
-// transaction, or the provider's idempotency key.
+// transaction, or the provider's idempotency key. After an outer timeout, the context's Err is
+// [context.Canceled], and [context.Cause] returns the timeout.
 //
-// If [WithReplay] or WithResume of the same guard has its own limit, the longest limit applies. If
+// If [WithReplay], WithResume or an inner guard has its own limit, the longest limit applies. If
 // outer middleware cancels the request's context without a cause, that counts as a disconnect.
 func WithDetach(limit time.Duration) Option {
 	return base.Option(checkDuration("WithDetach", limit), func(c *config) { c.detach = limit })
@@ -42,9 +44,6 @@ func (req *request) detachHandler() error {
 	if disconnectCancelsOuter(req.r.Context()) {
 		req.guard.problems.Report(req.ctx, innerDetach, nil)
 	}
-	if req.outer != nil { // Only the guard that holds the key can detach the handler.
-		return nil
-	}
 
 	if req.stream == nil { // acquire has done it for a stream
 		req.surviveDisconnect()
@@ -55,6 +54,33 @@ func (req *request) detachHandler() error {
 
 	req.detachedWriter, req.w = detach.NewWriter(req.ctx, req.w)
 	return nil
+}
+
+// outerDetachKey is the context key for the timer of the outermost guard with WithDetach.
+type outerDetachKey struct{}
+
+// shareDetachLimit makes the longest limit apply to nested guards. Only the outermost guard with
+// WithDetach notices a disconnect, so the inner guards extend its timer.
+func (req *request) shareDetachLimit() {
+	limit := req.detachLimit()
+	if limit == 0 {
+		return
+	}
+
+	if outer, ok := req.ctx.Value(outerDetachKey{}).(optional.DetachExtender); ok {
+		outer.ExtendDetach(limit, req.stream.lastRead())
+	} else if req.guard.detach > 0 {
+		req.ctx = context.WithValue(req.ctx, outerDetachKey{}, req.detachTimer())
+	}
+}
+
+// detachTimer returns the owner of the request's timer, or nil if the timer cannot be extended.
+func (req *request) detachTimer() optional.DetachExtender {
+	if req.detached != nil {
+		return req.detached
+	}
+	run, _ := req.run.(optional.DetachExtender)
+	return run
 }
 
 // hidWriteError reports whether WithDetach has discarded a part of the response.
@@ -68,7 +94,6 @@ type detached struct {
 	context.Context
 	cancel context.CancelCauseFunc
 	parent context.Context
-	limit  time.Duration
 	disarm func() bool
 
 	mu    sync.Mutex
@@ -96,7 +121,7 @@ func (req *request) detach() {
 		return
 	}
 
-	d := &detached{parent: req.ctx, limit: limit}
+	d := &detached{parent: req.ctx, timer: detach.Timer{Limit: limit}}
 	d.Context, d.cancel = context.WithCancelCause(context.WithoutCancel(d.parent))
 	d.disarm = context.AfterFunc(d.parent, d.parentDone)
 	req.ctx = d
@@ -118,7 +143,7 @@ func (d *detached) parentDone() {
 		d.cancel(context.Cause(d.parent))
 		return
 	}
-	d.timer.Start(&d.mu, d.limit, func() {
+	d.timer.Start(&d.mu, func() {
 		d.cancel(detach.ErrExpired)
 		respwriter.FailWrites(d.w)
 	})
@@ -144,11 +169,11 @@ func (d *detached) begin(w http.ResponseWriter) {
 	d.w = w
 }
 
-// extend makes the readers of a resumable stream count as clients.
-func (d *detached) extend(lastRead func() time.Time) {
+// ExtendDetach implements [optional.DetachExtender].
+func (d *detached) ExtendDetach(limit time.Duration, lastRead func() time.Time) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.timer.LastRead = lastRead
+	d.timer.Extend(limit, lastRead)
 }
 
 // end cancels the context. The writer is not used after end returns. d may be nil.

@@ -98,6 +98,39 @@ func TestHandlerContinuesUntilTheLongestDetachLimit(t *testing.T) {
 	}
 }
 
+func TestInnerGuardExtendsTheOuterDetachLimit(t *testing.T) {
+	for name, opts := range map[string]guardOptions{"plain lock": nil, "join": {middleware.WithJoin(join.New(nil))}} {
+		for _, innerKey := range []string{"order", "payment"} {
+			t.Run(name+"/"+innerKey, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					locks := memlock.New()
+					outer := detaching(locks, opts...)
+					middle := httplock.New(locks, keyfuncs.Const("cart"), middleware.WithDetach(time.Second))
+					inner := httplock.New(locks, keyfuncs.Const(innerKey), withRecords())
+					handler := startAndDisconnect(t, func(h http.Handler) http.Handler { return outer(middle(inner(h))) })
+
+					assert.Equal(t, replay.DefaultDetach, timeUntilCancelled(handler))
+				})
+			})
+		}
+	}
+}
+
+func TestResumedClientKeepsAHandlerRunningUnderAnOuterDetach(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		chat, err := middleware.NewGuard(locks, keyfuncs.Const("chat"), middleware.WithResume(resume.New(nil), keyfuncs.Const("u1")))
+		require.NoError(t, err)
+		handler := startAndDisconnect(t, func(h http.Handler) http.Handler { return detaching(locks)(httplock.Wrap(chat)(h)) })
+
+		reader, leave := context.WithCancel(t.Context())
+		time.AfterFunc(2*resume.DefaultDetach, leave)
+		go chat.Resume(nopWriter{make(http.Header)}, httptest.NewRequestWithContext(reader, http.MethodGet, "/", nil))
+
+		assert.Greater(t, timeUntilCancelled(handler), 2*resume.DefaultDetach)
+	})
+}
+
 func TestDetachedHandlerKeepsItsKeyAndItsSlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		locks := memlock.New()
@@ -230,6 +263,29 @@ func TestDisconnectBeforeTheHandlerLeavesTheWorkToARetry(t *testing.T) {
 	}
 }
 
+func TestDisconnectAtTheGrantDoesNotStartADetachedHandler(t *testing.T) {
+	client, disconnect := context.WithCancel(t.Context())
+	defer disconnect()
+	leaveAtGrant := middleware.WithObserver(func(_ context.Context, e lock.Event) {
+		if _, ok := e.(lock.Acquired); ok {
+			disconnect()
+		}
+	})
+	route := detaching(memlock.New(), leaveAtGrant)(numbered())
+
+	assert.Equal(t, 499, postKeyed(client, route, "k1").Code)
+}
+
+func TestDetachKeepsTheWriteDeadlineOfAConnectedClient(t *testing.T) {
+	g := newGuard(t, memlock.New(), middleware.WithDetach(detachLimit))
+	srv := guarded(t, http1, g, func(w http.ResponseWriter, _ *http.Request) {
+		assert.NoError(t, http.NewResponseController(w).SetWriteDeadline(time.Unix(1, 0)))
+		write(w, "too late")
+	})
+
+	assert.Error(t, fetch(srv).Err)
+}
+
 // A refusingWriter fails every write, although its client is connected.
 type refusingWriter struct{ http.ResponseWriter }
 
@@ -289,7 +345,7 @@ func TestInnerDetachWarnsIfADisconnectCancelsTheOuterGuard(t *testing.T) {
 			t.Run(name+"/"+outerKey, func(t *testing.T) {
 				var events guardtest.Events
 				locks := memlock.New()
-				outer := httplock.New(locks, keyfuncs.Const(outerKey), tt.outer...)
+				outer := httplock.New(locks, keyfuncs.Const(outerKey), append(tt.outer, middleware.WithObserver(events.Observe))...)
 				middle := httplock.New(locks, keyfuncs.Const("cart"))
 				inner := detaching(locks, middleware.WithObserver(events.Observe))
 				route := outer(middle(inner(numbered())))

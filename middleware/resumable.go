@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"time"
 
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
@@ -169,9 +170,9 @@ func (s *resumable) open(ctx context.Context, run Run, detached *detached) {
 		}
 		s.log = log
 		if shared {
-			leader.ExtendDetach(log.LastRead)
+			leader.ExtendDetach(0, log.LastRead)
 		} else if detached != nil {
-			detached.extend(log.LastRead)
+			detached.ExtendDetach(0, log.LastRead)
 		}
 	}
 
@@ -243,6 +244,14 @@ func (s *resumable) attach(ctx context.Context, w http.ResponseWriter) http.Resp
 	modelapi.TapFrom(s.ctx).DisableProxyBuffering()
 	s.writer, w = detach.NewWriter(ctx, w)
 	return w
+}
+
+// lastRead returns the log's LastRead method, or nil without a log. Call it after awaitOpen.
+func (s *resumable) lastRead() func() time.Time {
+	if s == nil || s.log == nil {
+		return nil
+	}
+	return s.log.LastRead
 }
 
 // logging reports whether the handler writes to the log.

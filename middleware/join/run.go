@@ -33,9 +33,8 @@ type run struct {
 	whole           bool     // whether the guard has called Finished; used only by the leader
 	except          []string // runs of other processes that cannot be followed; used only by the leader
 
-	detach   time.Duration // time that a recorded handler may run without viewers
-	detaches bool          // whether detach applies; guarded by of.mu
-	timer    detach.Timer  // runs while there are no viewers; guarded by of.mu
+	detaches bool         // whether the timer applies; guarded by of.mu
+	timer    detach.Timer // runs while there are no viewers; guarded by of.mu
 
 	viewers int  // guarded by of.mu
 	remote  bool // whether the run follows another process; guarded by of.mu
@@ -50,7 +49,8 @@ var (
 
 // newRun returns a run whose context has the values of ctx, but not its cancellation.
 func newRun(ctx context.Context, s *Sharer, c middleware.Call) *run {
-	r := &run{of: s, work: c.Work, ttl: c.TTL, detach: c.Detach, transcript: transcript.New(s.kept, guard.ResponsePool(ctx))}
+	r := &run{of: s, work: c.Work, ttl: c.TTL, transcript: transcript.New(s.kept, guard.ResponsePool(ctx))}
+	r.timer.Limit = c.Detach
 	r.context, r.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
 	return r
 }
@@ -67,17 +67,17 @@ func (r *run) Stopped() {
 func (r *run) Recorded() {
 	r.of.mu.Lock()
 	defer r.of.mu.Unlock()
-	r.detaches = r.detach > 0
+	r.detaches = r.timer.Limit > 0
 }
 
-// ExtendDetach makes the readers of a resumable stream count as clients.
-func (r *run) ExtendDetach(lastRead func() time.Time) {
+// ExtendDetach implements [optional.DetachExtender].
+func (r *run) ExtendDetach(limit time.Duration, lastRead func() time.Time) {
 	r.of.mu.Lock()
 	defer r.of.mu.Unlock()
-	r.timer.LastRead = lastRead
+	r.timer.Extend(limit, lastRead)
 }
 
-// StopPacing lets the handler continue for those readers while all viewers are stalled.
+// StopPacing lets the handler continue for resumed clients while all viewers are stalled.
 func (r *run) StopPacing() { r.transcript.StopPacing() }
 
 // These methods implement [optional.ClosableRun].
@@ -150,7 +150,7 @@ func (r *run) count(n int, cause error) {
 	case r.viewers > 0:
 		r.timer.Stop()
 	case r.detaches:
-		r.timer.Start(&r.of.mu, r.detach, func() { r.abandon(detach.ErrExpired) })
+		r.timer.Start(&r.of.mu, func() { r.abandon(detach.ErrExpired) })
 	default:
 		r.abandon(cause)
 	}

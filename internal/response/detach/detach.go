@@ -15,31 +15,44 @@ import (
 // ErrExpired is the cause with which such a handler's context is cancelled.
 var ErrExpired = errors.New("reqlock: the handler ran too long after its client disconnected")
 
-// A Timer is guarded by its owner's mutex, which must be held for Start and Stop. Unlike a
-// [time.Timer], it never calls its function after Stop. The zero value is a stopped Timer.
+// A Timer is guarded by its owner's mutex, which must be held for every method. Unlike a
+// [time.Timer], it never calls its function after Stop. A new Timer is stopped.
 type Timer struct {
-	// LastRead returns the time at which a resumed client last read the response. It may be nil.
-	LastRead func() time.Time
+	Limit time.Duration // time for which a handler may run without clients
 
-	current *time.Timer
+	lastRead func() time.Time // argument of Extend, or nil
+	current  *time.Timer
 }
 
-// Start restarts the timer. When d has passed since both Start and LastRead, the timer calls
-// expire with mu held.
-func (t *Timer) Start(mu *sync.Mutex, d time.Duration, expire func()) {
+// Extend raises the Limit to at least limit, even if the timer is running. If lastRead is not nil,
+// it returns the time at which a resumed client last read the response.
+func (t *Timer) Extend(limit time.Duration, lastRead func() time.Time) {
+	t.Limit = max(t.Limit, limit)
+	if lastRead != nil {
+		t.lastRead = lastRead
+	}
+}
+
+// Start restarts the timer. When the Limit has passed since both Start and the last read, the timer
+// calls expire with mu held.
+func (t *Timer) Start(mu *sync.Mutex, expire func()) {
 	t.Stop()
 
+	start := time.Now()
 	var started *time.Timer
-	started = time.AfterFunc(d, func() {
+	started = time.AfterFunc(t.Limit, func() {
 		mu.Lock()
 		defer mu.Unlock()
 		if t.current != started {
 			return // The Timer was stopped or restarted.
 		}
 
-		readRecently := t.LastRead != nil && time.Since(t.LastRead()) < d
-		if readRecently {
-			started.Reset(d - time.Since(t.LastRead()))
+		withoutClients := time.Since(start)
+		if t.lastRead != nil {
+			withoutClients = min(withoutClients, time.Since(t.lastRead()))
+		}
+		if withoutClients < t.Limit {
+			started.Reset(t.Limit - withoutClients)
 			return
 		}
 		expire()
@@ -68,6 +81,7 @@ type Writer struct {
 // failed, writes are discarded. They succeed until ctx is cancelled.
 func NewWriter(ctx context.Context, w http.ResponseWriter) (*Writer, http.ResponseWriter) {
 	d := &Writer{Passthrough: respwriter.Passthrough{ResponseWriter: w}, ctx: ctx}
+	d.out.InheritProgress(w)
 	return d, d.out.Wrap(w, d)
 }
 

@@ -50,11 +50,8 @@ func Monitor(w http.ResponseWriter) (http.ResponseWriter, *Writer) {
 
 	t := new(Writer)
 	wrapped := t.Wrap(w, nil)
-	if p, ok := w.(Progress); ok {
-		if p.Written() {
-			t.status = p.Status()
-			t.size = p.Size()
-		}
+	if _, ok := w.(Progress); ok {
+		t.InheritProgress(w)
 		return wrapped, t
 	}
 
@@ -71,6 +68,14 @@ func Monitor(w http.ResponseWriter) (http.ResponseWriter, *Writer) {
 		return wrapped, t
 	}
 	return t.snoop(), t
+}
+
+// InheritProgress counts what outer middleware has already written, if outer records its [Progress].
+func (w *Writer) InheritProgress(outer http.ResponseWriter) {
+	if p, ok := outer.(Progress); ok && p.Written() {
+		w.status = p.Status()
+		w.size = p.Size()
+	}
 }
 
 // hasServerMethods reports whether w has a method of net/http's writers for which a plain view is

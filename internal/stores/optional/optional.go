@@ -53,10 +53,16 @@ type PresetRules struct {
 // Rules implements [PresetRecorder].
 func (r PresetRules) Rules() PresetRules { return r }
 
+// A DetachExtender limits the time for which a handler runs without clients.
+type DetachExtender interface {
+	// ExtendDetach raises that time to at least limit. If lastRead is not nil, the time counts
+	// from its result.
+	ExtendDetach(limit time.Duration, lastRead func() time.Time)
+}
+
 // A ResumableRun is a middleware.Run that treats the readers of a resume log as clients.
 type ResumableRun interface {
-	// ExtendDetach makes the time limit of a handler without clients count from lastRead.
-	ExtendDetach(lastRead func() time.Time)
+	DetachExtender
 
 	// StopPacing lets the handler write even if all connected clients are stalled.
 	StopPacing()
