@@ -136,12 +136,7 @@ func (b *backend) Wait(ctx context.Context, _ string, step int, last time.Time) 
 }
 
 func (b *backend) Extend(ctx context.Context, c lockcore.Claim) error {
-	start := time.Now()
 	err := b.renew(ctx, c)
-	if err == nil && b.tooSlowToReadMarker(c, time.Since(start)) {
-		go b.extendMarker(c)
-	}
-
 	lost := b.servers.blockedBy(countVotes(err).taken)
 	if !lost {
 		return err
