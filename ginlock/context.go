@@ -2,6 +2,9 @@ package ginlock
 
 import (
 	"context"
+	"maps"
+	"reflect"
+	"sync"
 
 	"github.com/gin-gonic/gin"
 
@@ -24,15 +27,29 @@ func newSnapshot(ctx context.Context) context.Context {
 	if !ok || c.Request == nil {
 		return ctx
 	}
-	return &snapshot{Context: c.Request.Context(), values: c.Copy()}
+	return &snapshot{Context: c.Request.Context(), values: copyValues(c)}
 }
 
-// Value looks up only strings in gin's values, as gin's Context does.
+// Value prefers the values of the request's context. Like gin's Context, it looks up only strings
+// in gin's values.
 func (s *snapshot) Value(key any) any {
-	if name, ok := key.(string); ok {
-		if value, exists := s.values.Get(name); exists {
-			return value
-		}
+	value := s.Context.Value(key)
+	if name, ok := key.(string); ok && value == nil {
+		value, _ = s.values.Get(name)
 	}
-	return s.Context.Value(key)
+	return value
+}
+
+// copyValues returns a Context with the values of c. It takes gin's private mutex, because c.Copy
+// races with other goroutines that call Set or write the response.
+func copyValues(c *gin.Context) *gin.Context {
+	field := reflect.ValueOf(c).Elem().FieldByName("mu")
+	if !field.IsValid() || field.Type() != reflect.TypeFor[sync.RWMutex]() {
+		return c.Copy()
+	}
+
+	mu := (*sync.RWMutex)(field.Addr().UnsafePointer())
+	mu.RLock()
+	defer mu.RUnlock()
+	return &gin.Context{Keys: maps.Clone(c.Keys)}
 }

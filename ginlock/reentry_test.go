@@ -75,3 +75,34 @@ func TestDoKeepsGinsValuesAfterGinReusesItsContext(t *testing.T) {
 		assert.Equal(t, "acme", contexts[0].Value("tenant"), key)
 	}
 }
+
+// The race detector also checks this test.
+func TestDoRunsWhileTheHandlerUsesGinsContext(t *testing.T) {
+	c, _ := gin.CreateTestContext(httptest.NewRecorder())
+	c.Request = httptest.NewRequest(http.MethodPost, "/", nil)
+	c.Set("tenant", "acme")
+
+	result := make(chan error)
+	go func() {
+		result <- lock.Do(c, memlock.New(), "key", lock.Options{}, func(ctx context.Context) error {
+			assert.Equal(t, "acme", ctx.Value("tenant"))
+			return nil
+		})
+	}()
+	c.Set("step", 2)
+	c.String(http.StatusOK, "working")
+
+	assert.NoError(t, <-result)
+}
+
+func TestDoPrefersTheRequestsValueToGins(t *testing.T) {
+	c, _ := gin.CreateTestContext(httptest.NewRecorder())
+	//lint:ignore SA1029 Only a string can have the same name as a value of gin.
+	c.Request = httptest.NewRequestWithContext(context.WithValue(t.Context(), "user", 42), http.MethodPost, "/", nil)
+	c.Set("user", "ann")
+
+	assert.NoError(t, lock.Do(c, memlock.New(), "key", lock.Options{}, func(ctx context.Context) error {
+		assert.Equal(t, 42, ctx.Value("user"))
+		return nil
+	}))
+}
