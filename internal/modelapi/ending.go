@@ -32,7 +32,7 @@ func (d *decoder) streamResult(truncated bool) Result {
 		complete:   !d.failed && !truncated && outputEnded,
 		usageFinal: d.sawEndMarker || outputEnded || d.sawFinalUsage,
 	})
-	r.NearEnd = !d.failed && (outputEnded || d.paused) // paused: after a part that can be the last one
+	r.NearEnd = outputEnded || (d.paused && !d.failed) // paused: after a part that can be the last one
 	return r
 }
 

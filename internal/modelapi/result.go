@@ -23,7 +23,7 @@ type Result struct {
 	Failed bool
 	// Rejected reports that the provider has sent an error, and neither output nor usage.
 	Rejected bool
-	// NearEnd reports that a stream has sent a whole answer, so that probably only the usage and the
+	// NearEnd reports that a stream has ended its answer, so that probably only the usage and the
 	// end marker follow.
 	NearEnd bool
 	// Pending reports that the model continues to work in the background.

@@ -75,6 +75,8 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 
 	var (
 		customCall  = stream(`{"type":"response.custom_tool_call_input.done","output_index":0}`)
+		chatAborted = stream(`{"choices":[{"delta":{"content":"hi"},"finish_reason":"abort"}]}`)
+		chatUsage   = stream(`{"choices":[],"usage":{"prompt_tokens":4,"completion_tokens":5}}`)
 		geminiCall  = stream(`{"candidates":[{"content":{"parts":[{"functionCall":{"name":"f"}}]}}]}`)
 		geminiUsage = stream(`{"candidates":[{"finishReason":"STOP"}],"usageMetadata":{"promptTokenCount":4,"candidatesTokenCount":5}}`)
 		ollamaCall  = `{"model":"m","message":{"content":"","tool_calls":[{"function":{"name":"f"}}]},"done":false}` + "\n"
@@ -94,6 +96,7 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 		"Anthropic":              {[]string{block("text"), message, end}, 2 * tick, true, ""},
 		"Interactions":           {[]string{step("model_output"), ended, end}, 2 * tick, true, ""},
 		"Vercel":                 {[]string{vercelText, vercelUsage, end}, 2 * tick, true, ""},
+		"aborted chat":           {[]string{chatAborted, chatUsage, end}, 2 * tick, true, ""},
 		"Responses tool call":    {[]string{item("function_call"), completed, end}, 2 * tick, true, ""},
 		"Responses shell call":   {[]string{item("shell_call"), completed, end}, 2 * tick, true, ""},
 		"Responses custom tool":  {[]string{customCall, completed, end}, 2 * tick, true, ""},
