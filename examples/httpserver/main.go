@@ -43,8 +43,7 @@ func main() {
 	if flag.NArg() > 0 {
 		log.Fatal("unexpected argument: -redis and the other flags take one value each")
 	}
-	isUnixSocket := strings.HasPrefix(*addr, "/")
-	if !isUnixSocket && strings.ContainsAny(*addr, "@=/ ") {
+	if *addr != "" && !isRedisAddr(*addr) {
 		log.Fatal("-redis: must be host:port, without a scheme or a password")
 	}
 	if strings.ContainsAny(*zookeeper, "@=") {

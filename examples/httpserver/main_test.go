@@ -118,6 +118,7 @@ func TestStartErrorsHideThePassword(t *testing.T) {
 		{"-redis", "redis://default:secret@" + addr + "/0"},
 		{"-redis", addr + ",password=secret"},
 		{"-redis", addr + " secret"},
+		{"-redis", addr + ":secret"},
 		{"-zookeeper", "user:secret@" + addr},
 	} {
 		p := start(t, strings.Fields(c.flag+" "+c.value)...)

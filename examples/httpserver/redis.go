@@ -4,6 +4,8 @@ import (
 	"context"
 	"io"
 	"log"
+	"net"
+	"strings"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -42,4 +44,13 @@ func awaitRedis(addr string, timeout time.Duration) error {
 		}
 		time.Sleep(100 * time.Millisecond)
 	}
+}
+
+// isRedisAddr reports whether addr is host:port or the path of a Unix socket.
+func isRedisAddr(addr string) bool {
+	if strings.HasPrefix(addr, "/") {
+		return true
+	}
+	_, _, err := net.SplitHostPort(addr)
+	return err == nil && !strings.ContainsAny(addr, "@=/ ")
 }

@@ -142,4 +142,9 @@ func TestStartErrorsHideThePassword(t *testing.T) {
 		assert.Contains(t, p.Output(), "-db")
 		assert.NotContains(t, p.Output(), "secret")
 	}
+
+	p := proctest.Start(t, exec.Command(shop, "-db", "postgres://user:secret@"+closed+"/shop?sslmode=requir"))
+	assert.NotZero(t, p.ExitCode())
+	assert.Contains(t, p.Output(), "sslmode is invalid")
+	assert.NotContains(t, p.Output(), "secret")
 }
