@@ -52,6 +52,9 @@ func (req *request) detachHandler() error {
 		return denyCancelled(req.ctx)
 	}
 
+	if req.ctx.Value(outerDetachKey{}) == nil {
+		req.ctx = context.WithValue(req.ctx, outerDetachKey{}, req.detachTimer())
+	}
 	req.detachedWriter, req.w = detach.NewWriter(req.ctx, req.w)
 	return nil
 }
@@ -59,18 +62,11 @@ func (req *request) detachHandler() error {
 // outerDetachKey is the context key for the timer of the outermost guard with WithDetach.
 type outerDetachKey struct{}
 
-// shareDetachLimit makes the longest limit apply to nested guards. Only the outermost guard with
+// extendOuterDetach makes the longest limit apply to nested guards. Only the outermost guard with
 // WithDetach notices a disconnect, so the inner guards extend its timer.
-func (req *request) shareDetachLimit() {
-	limit := req.detachLimit()
-	if limit == 0 {
-		return
-	}
-
-	if outer, ok := req.ctx.Value(outerDetachKey{}).(optional.DetachExtender); ok {
-		outer.ExtendDetach(limit, req.stream.lastRead())
-	} else if req.guard.detach > 0 {
-		req.ctx = context.WithValue(req.ctx, outerDetachKey{}, req.detachTimer())
+func extendOuterDetach(ctx context.Context, limit time.Duration, lastRead func() time.Time) {
+	if outer, ok := ctx.Value(outerDetachKey{}).(optional.DetachExtender); ok {
+		outer.ExtendDetach(limit, lastRead)
 	}
 }
 
@@ -151,7 +147,10 @@ func (d *detached) parentDone() {
 
 // surviveDisconnect lets the handler continue without its client from now on, for up to detachLimit.
 func (req *request) surviveDisconnect() {
-	req.scope.detached = req.detachLimit() > 0
+	limit := req.detachLimit()
+	req.scope.detached = limit > 0
+	extendOuterDetach(req.ctx, limit, nil)
+
 	if req.run != nil {
 		req.run.Recorded()
 	} else if req.detached != nil {

@@ -131,6 +131,24 @@ func TestResumedClientKeepsAHandlerRunningUnderAnOuterDetach(t *testing.T) {
 	})
 }
 
+func TestMessageWaitsForItsSlotBeyondAnOuterDetachLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		pool, err := slots.New(locks, slots.Config{Name: "model", Size: 1, Wait: time.Hour})
+		require.NoError(t, err)
+		slot, err := pool.Acquire(t.Context(), "u2")
+		require.NoError(t, err)
+		time.AfterFunc(2*detachLimit, slot.Release)
+
+		caller := keyfuncs.Const("u1")
+		chat := httplock.New(locks, keyfuncs.Const("chat"), middleware.WithResume(resume.New(nil), caller), middleware.WithSlots(pool, caller))
+		client, disconnect := context.WithCancel(t.Context())
+		time.AfterFunc(time.Second, disconnect)
+
+		assert.Equal(t, "1", postKeyed(client, detaching(locks)(chat(numbered())), "k1").Body.String())
+	})
+}
+
 func TestDetachedHandlerKeepsItsKeyAndItsSlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		locks := memlock.New()

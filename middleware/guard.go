@@ -231,7 +231,6 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	if err := req.detachHandler(); err != nil {
 		return req.reject(err)
 	}
-	req.shareDetachLimit()
 
 	req.w = req.stream.attach(req.detached.or(ctx), req.w)
 	req.closeAtFinalEvent()

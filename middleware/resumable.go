@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"time"
 
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
@@ -169,10 +168,13 @@ func (s *resumable) open(ctx context.Context, run Run, detached *detached) {
 			return
 		}
 		s.log = log
+
+		lastRead := log.LastRead
+		extendOuterDetach(ctx, 0, lastRead)
 		if shared {
-			leader.ExtendDetach(0, log.LastRead)
+			leader.ExtendDetach(0, lastRead)
 		} else if detached != nil {
-			detached.ExtendDetach(0, log.LastRead)
+			detached.ExtendDetach(0, lastRead)
 		}
 	}
 
@@ -244,14 +246,6 @@ func (s *resumable) attach(ctx context.Context, w http.ResponseWriter) http.Resp
 	modelapi.TapFrom(s.ctx).DisableProxyBuffering()
 	s.writer, w = detach.NewWriter(ctx, w)
 	return w
-}
-
-// lastRead returns the log's LastRead method, or nil without a log. Call it after awaitOpen.
-func (s *resumable) lastRead() func() time.Time {
-	if s == nil || s.log == nil {
-		return nil
-	}
-	return s.log.LastRead
 }
 
 // logging reports whether the handler writes to the log.
