@@ -75,10 +75,8 @@ func (h *handlers) serveGuarded(g *middleware.Guard) {
 	if !ran {
 		h.c.Abort() // Otherwise gin would run the handlers next, without the lock.
 	}
-
-	// A body commits the header itself, but outer middleware can still hold that body back.
-	if h.headerOnly {
-		h.client.WriteHeaderNow()
+	if h.mustCommit {
+		h.client.WriteHeaderNow() // A response without a body is not committed yet.
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 
 	"github.com/gin-gonic/gin"
 
+	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/stores/optional"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -30,7 +31,7 @@ type handlers struct {
 	hasInner   bool // whether the request has reached another guard
 	unanswered bool
 	failed     bool
-	headerOnly bool // whether they have written a header that the guard keeps, and no body
+	mustCommit bool // result of writer.mustCommit
 }
 
 var (
@@ -44,8 +45,8 @@ var (
 // survive router.HandleContext.
 type handlersKey struct{ c *gin.Context }
 
-func newHandlers(c *gin.Context, guard position) *handlers {
-	h := &handlers{c: c, position: guard}
+func newHandlers(c *gin.Context, pos position) *handlers {
+	h := &handlers{c: c, position: pos}
 	ctx := context.WithValue(c.Request.Context(), handlersKey{c}, h)
 	h.request = newRequest(ctx, c)
 	return h
@@ -103,6 +104,7 @@ func (h *handlers) runOnGuardWriter(ctx context.Context, w http.ResponseWriter) 
 		outer:          h.shared,
 		ctx:            ctx,
 		late:           &h.late,
+		transparent:    guard.From(ctx).Detaches,
 		status:         h.client.Status(),
 		size:           notWritten,
 	}
@@ -118,7 +120,7 @@ func (h *handlers) runOnGuardWriter(ctx context.Context, w http.ResponseWriter) 
 	h.failed = len(h.c.Errors) > errorsBefore && !shared.recovered
 	answered := shared.end(h.failed)
 	h.unanswered = !answered
-	h.headerOnly = shared.Size() == 0 && !shared.discarded
+	h.mustCommit = shared.mustCommit()
 }
 
 // Unanswered reports whether the handlers left the response to outer middleware.

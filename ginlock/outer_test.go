@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -126,26 +127,63 @@ type bufferingWriter struct {
 
 func (w *bufferingWriter) Write(p []byte) (int, error) { return w.body.Write(p) }
 
-func TestOuterMiddlewareThatBuffersCanStillSetAHeader(t *testing.T) {
-	addETag := func(c *gin.Context) {
-		buffer := &bufferingWriter{ResponseWriter: c.Writer}
-		c.Writer = buffer
-		c.Next()
+// addETag sends the body as its own ETag.
+func addETag(c *gin.Context) {
+	buffer := &bufferingWriter{ResponseWriter: c.Writer}
+	c.Writer = buffer
+	c.Next()
 
-		c.Header("ETag", buffer.body.String())
-		_, _ = buffer.ResponseWriter.WriteString(buffer.body.String())
+	c.Header("ETag", buffer.body.String())
+	_, _ = buffer.ResponseWriter.WriteString(buffer.body.String())
+}
+
+// respondUnlessWritten is error middleware.
+func respondUnlessWritten(c *gin.Context) {
+	c.Next()
+	if len(c.Errors) > 0 && !c.Writer.Written() {
+		c.JSON(http.StatusInternalServerError, "failed")
 	}
+}
 
-	for name, opt := range map[string]middleware.Option{
-		"detach":   middleware.WithDetach(time.Minute),
-		"max hold": middleware.WithMaxHold(time.Minute),
-	} {
-		router := gin.New()
-		router.POST("/", addETag, ginlock.New(memlock.New(), user, opt), func(c *gin.Context) { c.JSON(http.StatusCreated, "paid") })
+func TestBufferingMiddlewareCanSetAHeaderAfterADetachedHandler(t *testing.T) {
+	guard := ginlock.New(memlock.New(), user, middleware.WithDetach(time.Minute))
+	router := gin.New()
+	router.POST("/", addETag, guard, func(c *gin.Context) { c.JSON(http.StatusCreated, "paid") })
 
-		got := send(t, sitetest.Serve(t, router, false), http.MethodPost)
-		require.NoError(t, got.Err, name)
-		assert.Equal(t, http.StatusCreated, got.StatusCode, name)
-		assert.Equal(t, `"paid"`, got.Header.Get("ETag"), name)
-	}
+	got := send(t, sitetest.Serve(t, router, false), http.MethodPost)
+	require.NoError(t, got.Err)
+	assert.Equal(t, http.StatusCreated, got.StatusCode)
+	assert.Equal(t, `"paid"`, got.Header.Get("ETag"))
+}
+
+func TestBufferedResponseCountsAsWrittenUnderMaxHold(t *testing.T) {
+	guard := ginlock.New(memlock.New(), user, middleware.WithMaxHold(time.Minute))
+	router := gin.New()
+	router.POST("/", addETag, respondUnlessWritten, guard, func(c *gin.Context) {
+		_ = c.Error(io.EOF)
+		c.JSON(http.StatusBadRequest, "invalid")
+	})
+
+	assert.Equal(t, `"invalid"`, send(t, sitetest.Serve(t, router, false), http.MethodPost).Text)
+}
+
+// A firstStatusWriter ignores every status after the first one, as gin-contrib/timeout does.
+type firstStatusWriter struct {
+	gin.ResponseWriter
+	first sync.Once
+}
+
+func (w *firstStatusWriter) WriteHeader(status int) {
+	w.first.Do(func() { w.ResponseWriter.WriteHeader(status) })
+}
+
+func TestErrorMiddlewareSetsTheFirstStatusAfterADetachedHandler(t *testing.T) {
+	keepFirstStatus := func(c *gin.Context) { c.Writer = &firstStatusWriter{ResponseWriter: c.Writer} }
+	guard := ginlock.New(memlock.New(), user, middleware.WithDetach(time.Minute))
+	router := gin.New()
+	router.POST("/", keepFirstStatus, respondUnlessWritten, guard, func(c *gin.Context) { _ = c.Error(io.EOF) })
+
+	got := send(t, sitetest.Serve(t, router, false), http.MethodPost)
+	require.NoError(t, got.Err)
+	assert.Equal(t, http.StatusInternalServerError, got.StatusCode)
 }

@@ -27,6 +27,10 @@ type writer struct {
 	ctx                 context.Context // the handlers' context
 	late                *lateResponse
 
+	// transparent is true under WithDetach. As under a plain lock, outer middleware then gets no
+	// status and no commit that the handlers have not asked for. Released set-ups can rely on both.
+	transparent bool
+
 	status    int
 	statusSet bool        // whether the handlers have set the status
 	size      int         // bytes of the body, or notWritten
@@ -177,6 +181,9 @@ func (w *writer) end(failed bool) (answered bool) {
 	}
 
 	wroteNothing := !w.Written() && !w.statusSet
+	if wroteNothing && w.transparent {
+		return false
+	}
 	if failed || wroteNothing {
 		w.client.WriteHeader(w.status)
 		if w.held != nil {
@@ -195,6 +202,14 @@ func (w *writer) end(failed bool) (answered bool) {
 		w.ResponseWriter.WriteHeader(w.status)
 	}
 	return true
+}
+
+// mustCommit reports whether the header must be sent after the guard has returned.
+func (w *writer) mustCommit() bool {
+	if w.transparent && w.size > 0 { // Outer middleware can still hold the body back, and add headers.
+		return false
+	}
+	return w.Written() && !w.discarded
 }
 
 // A lateResponse follows the calls of the handlers for the guard. The guard's own writer cannot tell

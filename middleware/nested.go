@@ -45,6 +45,7 @@ func (req *request) newScope() *scope {
 		Problems:     &g.problems,
 		Responses:    g.responses,
 		Wait:         req.outageWait,
+		Detaches:     g.detach > 0,
 		ByCaller:     g.caller != nil,
 		RequireRedis: g.fallback == nil && stores.KindOf(g.locks) == stores.Redis,
 	}

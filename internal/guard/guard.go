@@ -32,6 +32,9 @@ type Env struct {
 	// ByCaller is true if WithCaller names the user of each recorded request.
 	ByCaller bool
 
+	// Detaches is true if the guard has WithDetach.
+	Detaches bool
+
 	// LookUpOnly is true if the guard needs only the result of a Recorder's Replay. Package replay
 	// then returns nil for a recorded response, without decompressing or writing it.
 	LookUpOnly bool
