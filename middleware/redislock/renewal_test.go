@@ -184,3 +184,20 @@ func TestInterruptReachesAHolderWhoseRepliesAreLate(t *testing.T) {
 		assert.ErrorIs(t, context.Cause(lease.Context()), lock.ErrInterrupted)
 	})
 }
+
+func TestInterruptReachesAFormerWaiterWithinAThirdOfTheTTL(t *testing.T) {
+	onEachTopology(t, func(t *testing.T, q fakes) {
+		peer := q.peer()
+		first := acquire(t, peer, "key", lock.Options{})
+		time.AfterFunc(100*time.Millisecond, func() { assert.NoError(t, first.Release(t.Context())) })
+		lease := acquire(t, q.open(), "key", lock.Options{TTL: lock.DefaultTTL, Wait: time.Minute})
+
+		time.Sleep(100 * time.Millisecond)
+		held, err := peer.Interrupt(t.Context(), "key")
+		require.NoError(t, err)
+		require.True(t, held)
+
+		time.Sleep(lock.DefaultTTL / 3)
+		assert.ErrorIs(t, context.Cause(lease.Context()), lock.ErrInterrupted)
+	})
+}

@@ -205,9 +205,11 @@ func (ls *lease) awaitGrant(ctx context.Context, last acquireResult, retryAt tim
 }
 
 // grantAfter returns a grant whose TTL was set at some time after sent. sent can be a
-// third of the TTL ago, so the renewal is due at half of the TTL.
+// third of the TTL ago, so the renewal is due at half of the TTL. It is due within a third of
+// the TTL from now in any case, because it also delivers interrupts.
 func (ls *lease) grantAfter(sent time.Time, fence uint64) acquireResult {
-	return acquireResult{code: granted, fence: fence, sent: sent, until: lockcore.ValidUntil(sent, ls.TTL), renewAt: sent.Add(ls.TTL / 2)}
+	renewAt := sent.Add(min(ls.TTL/2, time.Since(sent)+ls.TTL/3))
+	return acquireResult{code: granted, fence: fence, sent: sent, until: lockcore.ValidUntil(sent, ls.TTL), renewAt: renewAt}
 }
 
 // fail removes a head that did not get the lock from both queues.
