@@ -15,14 +15,14 @@ import (
 var ambiguousURL = regexp.MustCompile(`://.*[@/].*@`)
 
 // simpleURL matches a URL in which pgx can find the password, and so masks it in its errors.
-var simpleURL = regexp.MustCompile(`^postgres(ql)?://([\w.:-]*@)?[^@]*$`)
+var simpleURL = regexp.MustCompile(`^postgres(ql)?://[\w.:-]*@[^@]*$`)
 
 // openDatabase is like pgxpool.New, but hides the errors that can contain a part of the password.
 func openDatabase(ctx context.Context, url string) (*pgxpool.Pool, error) {
 	const advice = "check its parameters, and percent-encode the password, such as %40 for @ and %2F for /"
 
 	options, err := pgxpool.ParseConfig(url)
-	masksPassword := simpleURL.MatchString(url) && !strings.Contains(url, "password=")
+	masksPassword := simpleURL.MatchString(url) && !strings.Contains(strings.ToLower(url), "password=")
 	if err != nil && masksPassword {
 		return nil, err
 	}

@@ -134,6 +134,7 @@ func TestStartErrorsHideThePassword(t *testing.T) {
 	for _, args := range [][]string{
 		{"-db", "postgres://user:a@secret@" + closed + "/shop"},
 		{"-db", "postgres://user:a@" + closed + "/secret@" + closed + "/shop"},
+		{"-db", "postgres://user:secret"},
 		{"-db", "password=a secret"},
 		{"-db", "user=shop", "password=secret"},
 	} {
