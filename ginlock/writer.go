@@ -27,10 +27,6 @@ type writer struct {
 	ctx                 context.Context // the handlers' context
 	late                *lateResponse
 
-	// transparent is true under WithDetach. As under a plain lock, outer middleware then gets no
-	// status and no commit that the handlers have not asked for. Released set-ups can rely on both.
-	transparent bool
-
 	status    int
 	statusSet bool        // whether the handlers have set the status
 	size      int         // bytes of the body, or notWritten
@@ -39,6 +35,10 @@ type writer struct {
 	discarded bool        // whether the guard replaces the response with its denial
 	panicked  bool        // whether the target of router.HandleContext has panicked
 	recovered bool        // whether an inner gin.Recovery has handled a panic
+
+	// transparent is true under WithDetach. As under a plain lock, outer middleware then gets no
+	// status and no commit that the handlers have not asked for. Released set-ups can rely on both.
+	transparent bool
 }
 
 // notWritten is the Size of a gin.ResponseWriter until its header is written.
