@@ -32,7 +32,11 @@ func (d *decoder) streamResult(truncated bool) Result {
 		complete:   !d.failed && !truncated && outputEnded,
 		usageFinal: d.sawEndMarker || outputEnded || d.sawFinalUsage,
 	})
-	r.NearEnd = outputEnded || (d.paused && !d.failed) // paused: after a part that can be the last one
+
+	r.NearEnd = outputEnded || d.paused // paused: after a part that can be the last one
+	if d.failed {
+		r.NearEnd = outputEnded && !d.sawEndMarker // The usage can follow a failing finish reason.
+	}
 	return r
 }
 

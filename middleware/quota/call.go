@@ -211,7 +211,8 @@ func (c *call) finish() {
 	response := c.tap.End()
 	isJSON := c.tap.Format().Framing == modelapi.JSON
 	readToEnd := c.readErr == io.EOF && response.Complete
-	finished := readToEnd || doneWithoutError(response) || c.overdue
+	lacksUsage := c.overdue && !response.Failed // A provider that has failed need not report usage.
+	finished := readToEnd || doneWithoutError(response) || lacksUsage
 	c.mu.Unlock()
 
 	if response.Rejected {

@@ -114,6 +114,8 @@ func TestCallerThatLeavesAfterTheLastTokenPaysTheUsage(t *testing.T) {
 		"after a thinking block": {[]string{block("thinking"), message}, 0, false, ""},
 		"after a thought step":   {[]string{step("thought"), ended}, 0, false, ""},
 		"more text follows":      {[]string{delta + textDone, delta, completed}, tick, false, ""},
+		"failed without usage":   {[]string{chatAborted}, 200 * time.Millisecond, false, ""},
+		"failed and ended":       {[]string{chatAborted + done}, 0, false, ""},
 		"no usage follows":       {[]string{delta + textDone}, 200 * time.Millisecond, false, "quota/call_without_usage"},
 	} {
 		for _, closes := range []bool{true, false} {
