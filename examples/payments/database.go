@@ -19,14 +19,14 @@ var simpleURL = regexp.MustCompile(`^postgres(ql)?://[\w.:-]*@[^@]*$`)
 
 // openDatabase is like pgxpool.New, but hides the errors that can contain a part of the password.
 func openDatabase(ctx context.Context, url string) (*pgxpool.Pool, error) {
-	const advice = "check its parameters, and percent-encode the password, such as %40 for @ and %2F for /"
+	const advice = "check its scheme and parameters, and percent-encode the password, such as %40 for @ and %2F for /"
 
 	options, err := pgxpool.ParseConfig(url)
 	masksPassword := simpleURL.MatchString(url) && !strings.Contains(strings.ToLower(url), "password=")
 	if err != nil && masksPassword {
 		return nil, err
 	}
-	if err != nil || hasPasswordPart(options.ConnConfig.Host) {
+	if err != nil || misreadsPassword(options) {
 		return nil, errors.New("the value is invalid: " + advice)
 	}
 
@@ -44,8 +44,16 @@ func openDatabase(ctx context.Context, url string) (*pgxpool.Pool, error) {
 	return db, nil
 }
 
-// hasPasswordPart reports whether host starts with the end of a password, which must not reach DNS.
-func hasPasswordPart(host string) bool {
+// misreadsPassword reports whether pgx has read a password as a part of a parameter's name or of the
+// host. The server or DNS would receive that text, and its error would quote it.
+func misreadsPassword(options *pgxpool.Config) bool {
+	for name := range options.ConnConfig.RuntimeParams {
+		if strings.Contains(name, "@") {
+			return true
+		}
+	}
+
+	host := options.ConnConfig.Host
 	isUnixSocket := strings.HasPrefix(host, "/")
-	return !isUnixSocket && strings.Contains(host, "@")
+	return !isUnixSocket && strings.ContainsAny(host, "@=")
 }

@@ -6,6 +6,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"os/exec"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -131,10 +132,21 @@ func TestStartErrorsHideThePassword(t *testing.T) {
 	closed := server.Listener.Addr().String()
 	shop := proctest.Build(t, "github.com/reqlock/reqlock/examples/shop")
 
+	// If pgx finds no address in a value, it uses these variables.
+	db, err := pgx.ParseConfig(pgtest.Database(t))
+	require.NoError(t, err)
+	t.Setenv("PGHOST", db.Host)
+	t.Setenv("PGPORT", strconv.Itoa(int(db.Port)))
+	t.Setenv("PGUSER", db.User)
+	t.Setenv("PGPASSWORD", db.Password)
+	t.Setenv("PGDATABASE", db.Database)
+
 	for _, args := range [][]string{
 		{"-db", "postgres://user:a@secret@" + closed + "/shop"},
 		{"-db", "postgres://user:a@" + closed + "/secret@" + closed + "/shop"},
 		{"-db", "postgres://user:secret"},
+		{"-db", "postgresql+asyncpg://user:secret@" + closed + "/shop?sslmode=disable"},
+		{"-db", "host=localhost;password=secret"},
 		{"-db", "password=a secret"},
 		{"-db", "user=shop", "password=secret"},
 	} {
