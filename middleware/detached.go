@@ -29,8 +29,9 @@ import (
 // transaction, or the provider's idempotency key. After an outer timeout, the context's Err is
 // [context.Canceled], and [context.Cause] returns the timeout.
 //
-// If [WithReplay], WithResume or an inner guard has its own limit, the longest limit applies. If
-// outer middleware cancels the request's context without a cause, that counts as a disconnect.
+// If [WithReplay], WithResume or an inner guard has its own limit, the longest limit applies. Inside
+// a preset, the preset's limit applies. If outer middleware cancels the request's context without a
+// cause, that counts as a disconnect.
 func WithDetach(limit time.Duration) Option {
 	return base.Option(checkDuration("WithDetach", limit), func(c *config) { c.detach = limit })
 }
