@@ -125,3 +125,11 @@ test("a program for 0.10.0", async (t) => {
     assert.deepEqual([value, requests.length], [200, 2]);
   });
 });
+
+test("a program for 0.11.0", async (t) => {
+  await t.test("an autosave is not repeated after a newer one has interrupted it", async (t) => {
+    const save = async (client) => (await client.fetch(`${site}/draft`, post)).status;
+    const { value, requests } = await simulate(t, [json(409, { code: "interrupted" })], save, {});
+    assert.deepEqual([value, requests.length], [409, 1]);
+  });
+});

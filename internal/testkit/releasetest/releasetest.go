@@ -33,6 +33,7 @@ var releases = []Release{
 	{Version: "0.8.0", Commit: "4bfbcfafbc0a0f62a6b6a6e8ab95bfa76e762e98"},
 	{Version: "0.9.0", Commit: "07b9a86f839b700b6b6573df27d9b2f6fff4c6cd"},
 	{Version: "0.10.0", Commit: "ffe96a8b835423b708e14e9d907b0d0bf79cecbd"},
+	{Version: "0.11.0", Commit: "3085e54677d7e8bfc61af092983876217ee9ecc5"},
 }
 
 // Get returns the release with the given version.
