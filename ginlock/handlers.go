@@ -104,7 +104,7 @@ func (h *handlers) runOnGuardWriter(ctx context.Context, w http.ResponseWriter) 
 		outer:          h.shared,
 		ctx:            ctx,
 		late:           &h.late,
-		transparent:    guard.From(ctx).Detaches,
+		detaches:       guard.From(ctx).Detaches,
 		status:         h.client.Status(),
 		size:           notWritten,
 	}
@@ -120,7 +120,7 @@ func (h *handlers) runOnGuardWriter(ctx context.Context, w http.ResponseWriter) 
 	h.failed = len(h.c.Errors) > errorsBefore && !shared.recovered
 	answered := shared.end(h.failed)
 	h.unanswered = !answered
-	h.mustCommit = shared.mustCommit()
+	h.mustCommit = shared.mustCommit(len(h.c.Errors) > 0)
 }
 
 // Unanswered reports whether the handlers left the response to outer middleware.

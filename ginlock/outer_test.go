@@ -145,15 +145,23 @@ func respondUnlessWritten(c *gin.Context) {
 	}
 }
 
-func TestBufferingMiddlewareCanSetAHeaderAfterADetachedHandler(t *testing.T) {
-	guard := ginlock.New(memlock.New(), user, middleware.WithDetach(time.Minute))
-	router := gin.New()
-	router.POST("/", addETag, guard, func(c *gin.Context) { c.JSON(http.StatusCreated, "paid") })
+// writerOptions make the guard replace gin's writer with its own.
+var writerOptions = map[string]middleware.Option{
+	"WithDetach":  middleware.WithDetach(time.Minute),
+	"WithMaxHold": middleware.WithMaxHold(time.Minute),
+}
 
-	got := send(t, sitetest.Serve(t, router, false), http.MethodPost)
-	require.NoError(t, got.Err)
-	assert.Equal(t, http.StatusCreated, got.StatusCode)
-	assert.Equal(t, `"paid"`, got.Header.Get("ETag"))
+func TestBufferingMiddlewareCanSetAHeaderAfterTheHandler(t *testing.T) {
+	for name, option := range writerOptions {
+		guard := ginlock.New(memlock.New(), user, option)
+		router := gin.New()
+		router.POST("/", addETag, guard, func(c *gin.Context) { c.JSON(http.StatusCreated, "paid") })
+
+		got := send(t, sitetest.Serve(t, router, false), http.MethodPost)
+		require.NoError(t, got.Err, name)
+		assert.Equal(t, http.StatusCreated, got.StatusCode, name)
+		assert.Equal(t, `"paid"`, got.Header.Get("ETag"), name)
+	}
 }
 
 func TestBufferedResponseCountsAsWrittenUnderMaxHold(t *testing.T) {
@@ -177,13 +185,30 @@ func (w *firstStatusWriter) WriteHeader(status int) {
 	w.first.Do(func() { w.ResponseWriter.WriteHeader(status) })
 }
 
-func TestErrorMiddlewareSetsTheFirstStatusAfterADetachedHandler(t *testing.T) {
+func TestErrorMiddlewareSetsTheFirstStatus(t *testing.T) {
 	keepFirstStatus := func(c *gin.Context) { c.Writer = &firstStatusWriter{ResponseWriter: c.Writer} }
-	guard := ginlock.New(memlock.New(), user, middleware.WithDetach(time.Minute))
-	router := gin.New()
-	router.POST("/", keepFirstStatus, respondUnlessWritten, guard, func(c *gin.Context) { _ = c.Error(io.EOF) })
+	for name, option := range writerOptions {
+		guard := ginlock.New(memlock.New(), user, option)
+		router := gin.New()
+		router.POST("/", keepFirstStatus, respondUnlessWritten, guard, func(c *gin.Context) { _ = c.Error(io.EOF) })
 
-	got := send(t, sitetest.Serve(t, router, false), http.MethodPost)
-	require.NoError(t, got.Err)
-	assert.Equal(t, http.StatusInternalServerError, got.StatusCode)
+		got := send(t, sitetest.Serve(t, router, false), http.MethodPost)
+		require.NoError(t, got.Err, name)
+		assert.Equal(t, http.StatusInternalServerError, got.StatusCode, name)
+	}
+}
+
+func TestOuterGuardRecordsTheDefaultStatusOfAnInnerGuard(t *testing.T) {
+	locks := memlock.New()
+	outer := ginlock.New(locks, user, middleware.WithReplay(replay.New(nil, time.Minute)))
+	inner := ginlock.New(locks, keyfuncs.Const("order"), middleware.WithMaxHold(time.Minute))
+	router := gin.New()
+	router.POST("/", outer, inner, func(*gin.Context) {})
+	srv := sitetest.Serve(t, router, false)
+
+	send(t, srv, http.MethodPost, sitetest.Set("Idempotency-Key", "k"))
+	retry := send(t, srv, http.MethodPost, sitetest.Set("Idempotency-Key", "k"))
+	require.NoError(t, retry.Err)
+	assert.Equal(t, http.StatusOK, retry.StatusCode)
+	assert.Equal(t, "true", retry.Header.Get(replay.ReplayedHeader))
 }

@@ -35,10 +35,7 @@ type writer struct {
 	discarded bool        // whether the guard replaces the response with its denial
 	panicked  bool        // whether the target of router.HandleContext has panicked
 	recovered bool        // whether an inner gin.Recovery has handled a panic
-
-	// transparent is true under WithDetach. As under a plain lock, outer middleware then gets no
-	// status and no commit that the handlers have not asked for. Released set-ups can rely on both.
-	transparent bool
+	detaches  bool        // whether the guard has WithDetach
 }
 
 // notWritten is the Size of a gin.ResponseWriter until its header is written.
@@ -181,10 +178,15 @@ func (w *writer) end(failed bool) (answered bool) {
 	}
 
 	wroteNothing := !w.Written() && !w.statusSet
-	if wroteNothing && w.transparent {
+	if wroteNothing {
+		// Released set-ups rely on an outer guard sharing and recording gin's default status.
+		succeeded := !failed && w.ctx.Err() == nil
+		if succeeded && w.outer != nil && !w.detaches {
+			w.client.WriteHeader(w.status)
+		}
 		return false
 	}
-	if failed || wroteNothing {
+	if failed {
 		w.client.WriteHeader(w.status)
 		if w.held != nil {
 			replace(w.Header(), w.held)
@@ -204,9 +206,12 @@ func (w *writer) end(failed bool) (answered bool) {
 	return true
 }
 
-// mustCommit reports whether the header must be sent after the guard has returned.
-func (w *writer) mustCommit() bool {
-	if w.transparent && w.size > 0 { // Outer middleware can still hold the body back, and add headers.
+// mustCommit reports whether the header must be sent after the guard has returned. Outer middleware
+// can hold a body back and add headers, so a response with a body is normally left alone.
+func (w *writer) mustCommit(hasErrors bool) bool {
+	// In released set-ups, the commit keeps error middleware behind a buffer from adding a second body.
+	commitsError := hasErrors && !w.detaches
+	if w.size > 0 && !commitsError {
 		return false
 	}
 	return w.Written() && !w.discarded
