@@ -31,7 +31,7 @@ import (
 //
 // If [WithReplay], WithResume or an inner guard has its own limit, the longest limit applies. Inside
 // a preset, the preset's limit applies. If outer middleware cancels the request's context without a
-// cause, that counts as a disconnect.
+// cause, or a write to the client fails, that counts as a disconnect.
 func WithDetach(limit time.Duration) Option {
 	return base.Option(checkDuration("WithDetach", limit), func(c *config) { c.detach = limit })
 }
@@ -53,20 +53,17 @@ func (req *request) detachHandler() error {
 		return denyCancelled(req.ctx)
 	}
 
-	if req.ctx.Value(outerDetachKey{}) == nil {
-		req.ctx = context.WithValue(req.ctx, outerDetachKey{}, req.detachTimer())
+	if req.ctx.Value(detach.OwnerKey{}) == nil {
+		req.ctx = context.WithValue(req.ctx, detach.OwnerKey{}, req.detachTimer())
 	}
 	req.detachedWriter, req.w = detach.NewWriter(req.ctx, req.w)
 	return nil
 }
 
-// outerDetachKey is the context key for the timer of the outermost guard with WithDetach.
-type outerDetachKey struct{}
-
 // extendOuterDetach makes the longest limit apply to nested guards. Only the outermost guard with
 // WithDetach notices a disconnect, so the inner guards extend its timer.
 func extendOuterDetach(ctx context.Context, limit time.Duration, lastRead func() time.Time) {
-	if outer, ok := ctx.Value(outerDetachKey{}).(optional.DetachExtender); ok {
+	if outer, ok := ctx.Value(detach.OwnerKey{}).(optional.DetachExtender); ok {
 		outer.ExtendDetach(limit, lastRead)
 	}
 }
@@ -140,6 +137,20 @@ func (d *detached) parentDone() {
 		d.cancel(context.Cause(d.parent))
 		return
 	}
+	d.startTimer()
+}
+
+// WriteFailed implements [detach.Owner].
+func (d *detached) WriteFailed() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.w != nil {
+		d.startTimer()
+	}
+}
+
+// startTimer starts the limit. The caller holds the mutex.
+func (d *detached) startTimer() {
 	d.timer.Start(&d.mu, func() {
 		d.cancel(detach.ErrExpired)
 		respwriter.FailWrites(d.w)

@@ -3,7 +3,9 @@ package middleware_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"testing"
@@ -230,6 +232,25 @@ func TestOuterDeadlineCancelsAHandlerDespiteDetach(t *testing.T) {
 	})
 }
 
+func TestOnlyTheClientsConnectionCausesADisconnect(t *testing.T) {
+	for cause, continuesFor := range map[error]time.Duration{
+		fmt.Errorf("QUIC connection: %w", net.ErrClosed):  detachLimit,
+		fmt.Errorf("signal: %w", context.Canceled):        0,
+		fmt.Errorf("%w: %w", lock.ErrLost, net.ErrClosed): 0,
+		&net.OpError{Op: "accept", Err: net.ErrClosed}:    0,
+	} {
+		for _, opts := range []guardOptions{nil, {middleware.WithJoin(join.New(nil))}} {
+			synctest.Test(t, func(t *testing.T) {
+				client, cancel := context.WithCancelCause(t.Context())
+				handler := startHandler(client, detaching(memlock.New(), opts...))
+
+				cancel(cause)
+				assert.Equal(t, continuesFor, timeUntilCancelled(handler), cause)
+			})
+		}
+	}
+}
+
 func TestDisconnectEndsTheWaitDespiteDetach(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		route := detaching(memlock.New())
@@ -327,6 +348,27 @@ func TestDetachAbortsTheResponseAfterAFailedWrite(t *testing.T) {
 			})))
 
 			assert.Error(t, fetch(srv).Err)
+		})
+	}
+}
+
+func TestFailedWriteStartsTheLimitIfTheDisconnectIsHidden(t *testing.T) {
+	for name, opts := range map[string]guardOptions{"plain lock": nil, "join": {middleware.WithJoin(join.New(nil))}} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				guard := detaching(memlock.New(), append(opts, middleware.WithMaxHold(time.Hour))...)
+				route := guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					w.Header().Set("Cache-Control", "private") // The response bypasses the Sharer.
+					time.Sleep(time.Second)
+					write(w, "first")
+					time.Sleep(time.Second)
+					write(w, "second")
+
+					assert.Equal(t, detachLimit-time.Second, timeUntilCancelled(r.Context()))
+				}))
+
+				recoverAll(route).ServeHTTP(refusingWriter{httptest.NewRecorder()}, post(nil))
+			})
 		})
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
+	"github.com/reqlock/reqlock/internal/response/detach"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/internal/stores/operation"
 	"github.com/reqlock/reqlock/internal/stores/optional"
@@ -321,7 +322,7 @@ func (req *request) storeRecord(out *outcome) {
 	if claim, ok := req.claim.(optional.PendingClaim); ok && req.entry.Keyed {
 		req.holder().pendingRecord.Store(claim.Pending())
 	}
-	if req.outer != nil && req.entry.detach > 0 && cause == context.Canceled {
+	if req.outer != nil && req.entry.detach > 0 && detach.IsDisconnect(cause) {
 		req.guard.problems.Report(req.ctx, innerDisconnect, nil)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
+	"github.com/reqlock/reqlock/internal/response/detach"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -100,9 +101,9 @@ func (req *request) reportDenial(ctx context.Context, d Denial) {
 	req.observe(ctx, lock.Denied{Key: req.key, Reason: string(d.Reason), Wait: req.elapsed(), Err: d.Err})
 }
 
-// clientLeft reports whether the client has disconnected. net/http then cancels the
-// context without a cause. After a deadline or a shutdown, the client is still waiting.
-func clientLeft(ctx context.Context) bool { return context.Cause(ctx) == context.Canceled }
+// clientLeft reports whether the client has disconnected. After a deadline or a shutdown, the
+// client is still waiting.
+func clientLeft(ctx context.Context) bool { return detach.IsDisconnect(context.Cause(ctx)) }
 
 // deny returns the error with which a stage rejects a request. An empty detail
 // selects the default message of the reason.

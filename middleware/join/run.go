@@ -42,6 +42,7 @@ type run struct {
 
 var (
 	_ middleware.Run         = (*run)(nil)
+	_ detach.Owner           = (*run)(nil)
 	_ optional.ResumableRun  = (*run)(nil)
 	_ optional.ClosableRun   = (*run)(nil)
 	_ optional.FinishableRun = (*run)(nil)
@@ -75,6 +76,16 @@ func (r *run) ExtendDetach(limit time.Duration, lastRead func() time.Time) {
 	r.of.mu.Lock()
 	defer r.of.mu.Unlock()
 	r.timer.Extend(limit, lastRead)
+}
+
+// WriteFailed implements [detach.Owner]. While a run has viewers, only a write that bypasses the
+// transcript can fail, and such a response has no followers.
+func (r *run) WriteFailed() {
+	r.of.mu.Lock()
+	defer r.of.mu.Unlock()
+	if r.detaches {
+		r.timer.Start(&r.of.mu, r.expire)
+	}
 }
 
 // StopPacing lets the handler continue for resumed clients while all viewers are stalled.
@@ -150,11 +161,14 @@ func (r *run) count(n int, cause error) {
 	case r.viewers > 0:
 		r.timer.Stop()
 	case r.detaches:
-		r.timer.Start(&r.of.mu, func() { r.abandon(detach.ErrExpired) })
+		r.timer.Start(&r.of.mu, r.expire)
 	default:
 		r.abandon(cause)
 	}
 }
+
+// expire stops a handler at its detach limit. The caller holds the mutex.
+func (r *run) expire() { r.abandon(detach.ErrExpired) }
 
 // abandon stops a handler that has no viewers. The caller holds the mutex.
 func (r *run) abandon(cause error) {
@@ -246,7 +260,7 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 	ctx := r.Context()
 	defer v.leaveWithContext()()
 	defer context.AfterFunc(ctx, func() {
-		if cause := context.Cause(ctx); clientLeft(cause) {
+		if cause := context.Cause(ctx); detach.IsDisconnect(cause) {
 			v.leave(cause)
 		} else {
 			run.stop(cause)
@@ -288,9 +302,6 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 	}
 	return err
 }
-
-// clientLeft reports whether cause means a disconnect, for which net/http sets no cause.
-func clientLeft(cause error) bool { return cause == context.Canceled }
 
 // refuse ends the run for the followers, because only the leader's client can receive the response.
 func (r *run) refuse(reason error) {

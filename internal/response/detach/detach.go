@@ -5,15 +5,41 @@ import (
 	"context"
 	"errors"
 	"io"
+	"net"
 	"net/http"
 	"sync"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // ErrExpired is the cause with which such a handler's context is cancelled.
 var ErrExpired = errors.New("reqlock: the handler ran too long after its client disconnected")
+
+// IsDisconnect reports whether the cause of a request's context means that the client has left.
+// net/http sets no cause, and quic-go sets the error that has closed its connection.
+func IsDisconnect(cause error) bool {
+	if cause == context.Canceled { // not errors.Is, which also matches the cause of signal.NotifyContext
+		return true
+	}
+	if !errors.Is(cause, net.ErrClosed) {
+		return false
+	}
+
+	// The connection to a store or the server's listener can be closed too.
+	return !errors.Is(cause, lock.ErrLost) && !base.Is[*net.OpError](cause)
+}
+
+// An Owner holds the Timer of a request.
+type Owner interface {
+	// WriteFailed starts the Timer, because outer middleware can hide a disconnect from the context.
+	WriteFailed()
+}
+
+// OwnerKey is the context key for the [Owner] in the outermost guard with WithDetach.
+type OwnerKey struct{}
 
 // A Timer is guarded by its owner's mutex, which must be held for every method. Unlike a
 // [time.Timer], it never calls its function after Stop. A new Timer is stopped.
@@ -33,10 +59,12 @@ func (t *Timer) Extend(limit time.Duration, lastRead func() time.Time) {
 	}
 }
 
-// Start restarts the timer. When the Limit has passed since both Start and the last read, the timer
-// calls expire with mu held.
+// Start starts a stopped timer. When the Limit has passed since both the start and the last read, the
+// timer calls expire with mu held.
 func (t *Timer) Start(mu *sync.Mutex, expire func()) {
-	t.Stop()
+	if t.current != nil {
+		return
+	}
 
 	start := time.Now()
 	var started *time.Timer
@@ -91,7 +119,7 @@ func (w *Writer) Unsent() bool { return w.unsent }
 func (w *Writer) Write(p []byte) (int, error) {
 	if !w.unsent {
 		n, err := w.Passthrough.Write(p)
-		w.unsent = respwriter.IsConnectionError(err)
+		w.noteResult(err)
 		if !w.unsent {
 			return n, err
 		}
@@ -105,12 +133,24 @@ func (w *Writer) Write(p []byte) (int, error) {
 func (w *Writer) FlushError() error {
 	if !w.unsent {
 		err := w.Passthrough.FlushError()
-		w.unsent = respwriter.IsConnectionError(err)
+		w.noteResult(err)
 		if !w.unsent {
 			return err
 		}
 	}
 	return context.Cause(w.ctx)
+}
+
+// noteResult records whether a write or a flush has failed because of the connection.
+func (w *Writer) noteResult(err error) {
+	if !respwriter.IsConnectionError(err) {
+		return
+	}
+
+	w.unsent = true
+	if owner, ok := w.ctx.Value(OwnerKey{}).(Owner); ok {
+		owner.WriteFailed()
+	}
 }
 
 // SetWriteDeadline also hides a failed connection, which net/http closes after a write error.
