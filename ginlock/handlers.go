@@ -112,7 +112,7 @@ func (h *handlers) runOnGuardWriter(ctx context.Context, w http.ResponseWriter) 
 	h.c.Writer = shared
 
 	defer h.client.endForwardPause()
-	h.c.Next()
+	shared.run(h.c)
 	if shared.panicked {
 		panic(http.ErrAbortHandler)
 	}

@@ -47,6 +47,26 @@ func loseLease(t *testing.T, http2, shared, recovery bool, cause error, h gin.Ha
 	return sendTogether(t, sitetest.Serve(t, router, http2), g, n, "POST"), locks
 }
 
+func TestStoppedHandlersEmptyOKBecomesADenial(t *testing.T) {
+	for name, respond := range map[string]gin.HandlerFunc{
+		"header":       func(c *gin.Context) { c.AbortWithStatus(http.StatusOK) },
+		"empty write":  func(c *gin.Context) { _, _ = c.Writer.Write(nil) },
+		"empty string": func(c *gin.Context) { _, _ = c.Writer.WriteString("") },
+	} {
+		for _, shared := range []bool{false, true} {
+			answers, _ := loseLease(t, false, shared, true, lock.ErrExpired, func(c *gin.Context) {
+				guardtest.Lose(c.Request.Context(), lock.ErrExpired)
+				respond(c)
+			})
+
+			for _, a := range answers {
+				require.NoError(t, a.Err, name)
+				assert.Equal(t, http.StatusServiceUnavailable, a.StatusCode, name)
+			}
+		}
+	}
+}
+
 // gin does not write a status when the handler sets it, so the denial can replace that status.
 func TestStopBeforeTheFirstWriteSendsADenial(t *testing.T) {
 	for name, h := range map[string]gin.HandlerFunc{
@@ -82,7 +102,7 @@ func TestLeaseLossAbortsAPartialResponse(t *testing.T) {
 		{"chunked", func(c *gin.Context) { c.SSEvent("", "half"); c.Writer.Flush() }},
 		{"chunked, longer than the buffers", func(c *gin.Context) { c.String(http.StatusOK, strings.Repeat("half", 1<<14)) }},
 		{"still in the buffer", func(c *gin.Context) { c.String(http.StatusOK, "half") }},
-		{"status only", func(c *gin.Context) { c.Writer.WriteHeaderNow() }},
+		{"status only", func(c *gin.Context) { c.AbortWithStatus(http.StatusAccepted) }},
 		{"less than the Content-Length", func(c *gin.Context) {
 			c.Header("Content-Length", "10")
 			c.String(http.StatusOK, "half")

@@ -32,7 +32,7 @@ type writer struct {
 	size      int         // bytes of the body, or notWritten
 	held      http.Header // the header that is held back, or nil
 	begun     bool        // whether the guard's writer has received the header
-	discarded bool        // whether the guard replaces the response with its denial
+	discarded bool        // whether the guard's writer has not passed the header on
 	panicked  bool        // whether the target of router.HandleContext has panicked
 	recovered bool        // whether an inner gin.Recovery has handled a panic
 	detaches  bool        // whether the guard has WithDetach
@@ -97,7 +97,7 @@ func (w *writer) begin() {
 // passHeader passes the status and the current header to the guard's writer.
 func (w *writer) passHeader() {
 	w.ResponseWriter.WriteHeader(w.status)
-	w.discarded = respwriter.LateError(w.ctx, w.status, w.Header())
+	w.discarded = respwriter.LateError(w.ctx, w.status, w.Header()) || respwriter.LateOK(w.ctx, w.status, w)
 }
 
 // passHeldHeader passes the header as it was during WriteHeaderNow. Later changes stay in the map,
@@ -122,7 +122,9 @@ func replace(h, with http.Header) {
 }
 
 func (w *writer) Write(p []byte) (int, error) {
-	w.late.begin(w, w.status)
+	if len(p) > 0 { // An inner compressor makes an empty write for a handler that has given up.
+		w.late.begin(w, w.status)
+	}
 	w.begin()
 
 	n, err := w.ResponseWriter.Write(p)
@@ -166,6 +168,20 @@ func (w *writer) CloseNotify() <-chan bool {
 	gone := make(chan bool, 1)
 	context.AfterFunc(w.ctx, func() { gone <- true })
 	return gone
+}
+
+// run runs the handlers. If they panic after setting a redirect or an error status, run passes that
+// status on. Otherwise gin-contrib/gzip would commit gin's default, 200, during the panic.
+func (w *writer) run(c *gin.Context) {
+	panicked := true
+	defer func() {
+		if panicked && !w.begun && w.statusSet && w.status >= http.StatusMultipleChoices {
+			w.client.WriteHeader(w.status)
+		}
+	}()
+
+	c.Next()
+	panicked = false
 }
 
 // end passes on the status of a response that has not begun, after the handlers have returned. It
@@ -232,7 +248,7 @@ func (l *lateResponse) begin(w gin.ResponseWriter, status int) {
 }
 
 // A stoppableWriter is gin's own writer, except when the guard stops the handlers. Then
-// c.Stream ends, and a [respwriter.LateError] is discarded.
+// c.Stream ends, a [respwriter.LateError] is discarded, and a [respwriter.LateOK] waits for its body.
 type stoppableWriter struct {
 	gin.ResponseWriter
 	ctx   context.Context // the handlers' context, which is cancelled at the latest on release
@@ -245,6 +261,11 @@ func (w *stoppableWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter
 // discards reports whether the guard will replace the response with its denial.
 func (w *stoppableWriter) discards() bool {
 	return !w.Written() && respwriter.LateError(w.ctx, w.Status(), w.Header())
+}
+
+// holdsOK reports whether the header must wait for a body.
+func (w *stoppableWriter) holdsOK() bool {
+	return !w.Written() && respwriter.LateOK(w.ctx, w.Status(), w)
 }
 
 // yield lets other goroutines run if the handlers write without a pause.
@@ -263,7 +284,7 @@ func (w *stoppableWriter) WriteHeader(status int) {
 
 func (w *stoppableWriter) WriteHeaderNow() {
 	w.late.begin(w, w.Status())
-	if !w.discards() {
+	if !w.discards() && !w.holdsOK() {
 		w.ResponseWriter.WriteHeaderNow()
 	}
 }
@@ -276,7 +297,7 @@ func (w *stoppableWriter) Flush() {
 }
 
 func (w *stoppableWriter) Write(p []byte) (int, error) {
-	if w.discards() {
+	if w.discards() || (len(p) == 0 && w.holdsOK()) {
 		return len(p), nil
 	}
 	w.yield()
@@ -288,7 +309,7 @@ func (w *stoppableWriter) Write(p []byte) (int, error) {
 }
 
 func (w *stoppableWriter) WriteString(s string) (int, error) {
-	if w.discards() {
+	if w.discards() || (s == "" && w.holdsOK()) {
 		return len(s), nil
 	}
 	w.yield()

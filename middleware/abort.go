@@ -53,13 +53,22 @@ func (req *request) handlerDidNotReturn() bool {
 
 // notePanic records a panic of the handler in req.panicked, and lets the panic continue. It must be
 // deferred. ctx and w belong to the handler.
-func (req *request) notePanic(ctx context.Context, w http.ResponseWriter, sent respwriter.Progress) {
+func (req *request) notePanic(ctx context.Context, w http.ResponseWriter, sent respwriter.Progress, encoding []string) {
 	if !req.handlerDidNotReturn() {
 		return
 	}
 
-	// A Sharer aborts its responses itself.
-	req.panicked.mustAbort = !inShared(req.ctx) && mayBeTruncated(w, req.r, sent)
+	if !req.scope.has(innerAborted) { // otherwise the inner guard has checked the status
+		req.mayFakeSuccess = mayBeDefaultOK(w, sent, encoding)
+	}
+
+	own, _ := sent.(*respwriter.Writer)
+	switch {
+	case own != nil && own.HoldsOK(): // Outer recovery could end the response with a default 200.
+		req.panicked.mustAbort = true
+	case !inShared(req.ctx): // otherwise see abortShared
+		req.panicked.mustAbort = mayBeTruncated(w, req.r, sent)
+	}
 
 	// The value of the panic matters only if the handler was cancelled.
 	if ctx.Err() == nil {
@@ -83,7 +92,7 @@ func (req *request) endAfterPanic() {
 	}
 
 	if req.panicked.mustAbort {
-		defer req.guard.breakConnection(req.client, req.r) // even if the observer panics
+		defer req.breakConnection() // even if the observer panics
 	}
 	cause := req.panicked.cancelled
 	if reason := reasonFor(cause); reason != "" {
@@ -106,34 +115,68 @@ func (req *request) outerResponds() bool {
 }
 
 // abort ends a partial response so that the client sees an error. It does not return.
-func (g *Guard) abort(w http.ResponseWriter, r *http.Request) {
-	g.breakConnection(w, r)
+func (req *request) abort() {
+	req.breakConnection()
 	panic(http.ErrAbortHandler)
 }
 
 // breakConnection prevents outer middleware that recovers from a panic, as gin's does, from
 // ending a partial response normally.
-func (g *Guard) breakConnection(w http.ResponseWriter, r *http.Request) {
+func (req *request) breakConnection() {
+	sendsHeader := req.mustPreventRepeat()
+	shared := sharedScope(req.r.Context()) // If it exists, its Sharer can still be writing.
+	if shared != nil && sendsHeader {
+		shared.flags.Or(innerAborted)
+		return
+	}
+	if sendsHeader {
+		respwriter.SendHeader(req.client, req.r)
+	}
+
 	var reached bool
-	if inShared(r.Context()) { // The Sharer is still writing, and resets the connection itself.
-		reached = respwriter.FailWrites(w)
+	if shared != nil {
+		reached = respwriter.FailWrites(req.client)
 	} else {
-		reached = respwriter.Abort(w, r)
+		reached = respwriter.Abort(req.client, req.r)
 	}
 	if !reached {
-		g.warnUnreachable(r)
+		req.guard.warnUnreachable(req.r)
 	}
 }
 
-// abortUnsent ends a response that the client has not received completely. A disconnected
-// client is routine and causes no panic.
-func (g *Guard) abortUnsent(w http.ResponseWriter, r *http.Request) {
-	if clientLeft(r.Context()) {
-		if reached := respwriter.FailWrites(w); reached {
+// abortShared aborts a shared response after a panic or for an inner guard. It must run after the
+// Sharer has stopped writing to the client.
+func (req *request) abortShared(sent *respwriter.Writer, panicked bool) {
+	panickedInResponse := panicked && sent.Written() && !sent.Hijacked()
+	if !panickedInResponse && !req.scope.has(innerAborted) {
+		return
+	}
+
+	if !panicked { // Middleware between the guards has recovered, and may have completed the response.
+		req.mayFakeSuccess = true
+	}
+	req.breakConnection()
+}
+
+// abortUnsent ends a response that the client has not received completely. If the handler ran, a
+// write has failed. A client that needs no more data is routine and causes no panic.
+func (req *request) abortUnsent(ran bool) {
+	ctx := req.r.Context()
+	if ran && req.r.Method == http.MethodHead { // On HTTP/2, writes can fail after the complete header.
+		return
+	}
+	if clientLeft(ctx) {
+		if reached := respwriter.FailWrites(req.client); reached {
 			return
 		}
 	}
-	g.abort(w, r)
+
+	// After a disconnect or its timeout, http.TimeoutHandler sends its own response and fails the writes.
+	gaveUp := clientLeft(ctx) || context.Cause(ctx) == context.DeadlineExceeded
+	answeredByOuter := ran && gaveUp && respwriter.HidesConnection(req.client)
+	if !answeredByOuter {
+		req.abort()
+	}
 }
 
 var connectionHidden = degrade.Problem{

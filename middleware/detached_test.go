@@ -18,6 +18,7 @@ import (
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/response/detach"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
@@ -370,6 +371,48 @@ func TestFailedWriteStartsTheLimitIfTheDisconnectIsHidden(t *testing.T) {
 				recoverAll(route).ServeHTTP(refusingWriter{httptest.NewRecorder()}, post(nil))
 			})
 		})
+	}
+}
+
+func TestDetachedHandlerReturnsNormallyUnderTimeoutHandler(t *testing.T) {
+	for name, leavesAfter := range map[string]time.Duration{"disconnect": time.Second, "timeout": time.Hour} {
+		synctest.Test(t, func(t *testing.T) {
+			route := detaching(memlock.New())(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+				time.Sleep(3 * time.Second)
+				write(w, "paid")
+			}))
+			returned := false
+			outer := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				route.ServeHTTP(w, r)
+				returned = true
+			})
+
+			client, disconnect := context.WithCancel(t.Context())
+			time.AfterFunc(leavesAfter, disconnect)
+			postKeyed(client, http.TimeoutHandler(outer, 2*time.Second, ""), "k1")
+			time.Sleep(time.Minute)
+			synctest.Wait()
+			assert.True(t, returned, name)
+		})
+	}
+}
+
+func TestHeadRequestOnHTTP2ReturnsNormally(t *testing.T) {
+	for name, opts := range map[string]guardOptions{"plain lock": nil, "join": {middleware.WithJoin(join.New(nil))}} {
+		route := detaching(memlock.New(), opts...)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			write(w, "one")
+			flush(w)
+			write(w, "two")
+		}))
+		// The request's context ends soon after the header. The result must not depend on that race.
+		returned := make(chan struct{})
+		srv := serve(t, protocol{http2: true}, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			defer close(returned)
+			assert.NotPanics(t, func() { route.ServeHTTP(w, r.WithContext(t.Context())) }, name)
+		}))
+
+		assert.Equal(t, http.StatusOK, mustFetch(t, srv, sitetest.Method(http.MethodHead)).StatusCode)
+		<-returned
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/modelapi"
+	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/stores/optional"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -145,7 +146,7 @@ func (req *request) join() outcome {
 	}
 	for {
 		call.Until = j.leaderDeadline
-		led, err := req.guard.sharer.Share(client, shared, call)
+		led, err := req.share(client, shared, call)
 		if led && req.lease != nil {
 			return j.afterLeading(err)
 		}
@@ -158,6 +159,21 @@ func (req *request) join() outcome {
 			return req.afterFollowing(err, tap.Format())
 		}
 	}
+}
+
+// share calls the Sharer with the writer of a Tap, and aborts the response if the handler has panicked.
+func (req *request) share(w http.ResponseWriter, r *http.Request, call Call) (led bool, err error) {
+	w, sent := respwriter.Monitor(w)
+	panicked := true
+	defer func() { req.abortShared(sent, panicked) }()
+
+	led, err = req.guard.sharer.Share(w, r, call)
+	panicked = false
+
+	if !led {
+		req.mayFakeSuccess = followsDefaultOK(sent)
+	}
+	return led, err
 }
 
 // A joiner holds the state that lasts from one call of Share to the next. In each call, the request

@@ -29,14 +29,19 @@ type scope struct {
 	released  atomic.Bool // whether the release of lease has started
 
 	// Inner guards can set these fields, possibly from other goroutines.
-	innerResults  atomic.Uint32                  // union of innerRan and innerAnswered
+	flags         atomic.Uint32                  // union of the constants below
 	pendingRecord atomic.Pointer[pending.Signal] // write that must precede the release, or nil
 }
 
 const (
 	innerRan      = 1 << iota // An inner guard has run its handler.
 	innerAnswered             // An inner guard has responded without its handler.
+	innerAborted              // An inner guard has left the abort of a shared response to this guard.
+	anyKeyed                  // A guard has an Idempotency-Key or an event ID. Only the outermost scope has this flag.
 )
+
+// has reports whether a flag is set. s may be nil.
+func (s *scope) has(flag uint32) bool { return s != nil && s.flags.Load()&flag != 0 }
 
 // newScope returns the context that describes this guard to its features and to inner guards.
 func (req *request) newScope() *scope {
@@ -46,6 +51,7 @@ func (req *request) newScope() *scope {
 		Responses:    g.responses,
 		Wait:         req.outageWait,
 		Detaches:     g.detach > 0,
+		DeniesLateOK: req.r.Method != http.MethodHead && !req.recognizesRepeat(),
 		ByCaller:     g.caller != nil,
 		RequireRedis: g.fallback == nil && stores.KindOf(g.locks) == stores.Redis,
 	}
@@ -105,6 +111,11 @@ func findScope(ctx context.Context, matches func(*scope) bool) *scope {
 	return s
 }
 
+// outermostScope returns the scope of the first guard in ctx, or nil.
+func outermostScope(ctx context.Context) *scope {
+	return findScope(ctx, func(s *scope) bool { return s.Context.Value(scopeKey{}) == nil })
+}
+
 // outerScope returns the scope of an outer guard that has a valid lease on key in the same
 // Locker, or nil. A request that acquired that key again would wait for itself.
 func (g *Guard) outerScope(ctx context.Context, key string) *scope {
@@ -135,14 +146,14 @@ func reportToOuter(ctx context.Context, out outcome) {
 	}
 
 	if out.ran && !out.answeredByInner {
-		s.innerResults.Or(innerRan)
+		s.flags.Or(innerRan)
 	} else {
-		s.innerResults.Or(innerAnswered)
+		s.flags.Or(innerAnswered)
 	}
 }
 
 // answeredByInner reports whether an inner guard has rejected, joined or replayed the request.
-func (s *scope) answeredByInner() bool { return s.innerResults.Load() == innerAnswered }
+func (s *scope) answeredByInner() bool { return s.has(innerAnswered) && !s.has(innerRan) }
 
 // A denialNote lets an inner guard report that a recorded response is its denial. The status does
 // not show that, because a DenyFunc can write any status.
@@ -201,14 +212,17 @@ func (g *Guard) mayLog(ctx context.Context) bool {
 }
 
 // inShared reports whether a Sharer delivers the response that is written under ctx.
-func inShared(ctx context.Context) bool {
-	return findScope(ctx, func(s *scope) bool { return s.shared }) != nil
+func inShared(ctx context.Context) bool { return sharedScope(ctx) != nil }
+
+// sharedScope returns the scope of the guard with that Sharer, or nil.
+func sharedScope(ctx context.Context) *scope {
+	return findScope(ctx, func(s *scope) bool { return s.shared })
 }
 
 // disconnectCancelsOuter reports whether a disconnect would cancel an outer guard. Only the outermost
 // guard matters, because the other guards derive their contexts from it.
 func disconnectCancelsOuter(ctx context.Context) bool {
-	outermost := findScope(ctx, func(s *scope) bool { return s.Context.Value(scopeKey{}) == nil })
+	outermost := outermostScope(ctx)
 	if outermost == nil {
 		return false
 	}

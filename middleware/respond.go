@@ -38,7 +38,7 @@ func (req *request) respond(out outcome) (ran bool) {
 	case out.denial != nil:
 		req.writeDenial(out)
 	case out.mustAbort:
-		req.guard.abortUnsent(req.client, req.r)
+		req.abortUnsent(out.ran)
 	}
 	return out.ran
 }
@@ -55,7 +55,7 @@ func (req *request) writeDenial(out outcome) {
 	d := req.refineDenial(*out.denial)
 	req.reportDenial(ctx, d)
 	if out.mustAbort {
-		g.abort(req.client, req.r) // panics
+		req.abort() // panics
 	}
 
 	h := req.client.Header()

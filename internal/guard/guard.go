@@ -35,6 +35,9 @@ type Env struct {
 	// Detaches is true if the guard has WithDetach.
 	Detaches bool
 
+	// DeniesLateOK is true if the guard replaces a stopped handler's empty 200 with its denial.
+	DeniesLateOK bool
+
 	// LookUpOnly is true if the guard needs only the result of a Recorder's Replay. Package replay
 	// then returns nil for a recorded response, without decompressing or writing it.
 	LookUpOnly bool

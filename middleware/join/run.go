@@ -285,7 +285,8 @@ func (v *viewer) record(w http.ResponseWriter, r *http.Request, lead func(http.R
 		}
 		run.returned()
 		unsent := recorder.Finish(cause)
-		if unsent == nil || errors.Is(cause, middleware.ErrBrokenOff) { // In the second case, the guard aborts.
+		guardAborts := errors.Is(cause, middleware.ErrBrokenOff) || errors.Is(cause, middleware.ErrRunFailed)
+		if unsent == nil || guardAborts {
 			return
 		}
 		respwriter.Abort(w, r)

@@ -23,6 +23,9 @@ func FailWrites(w http.ResponseWriter) bool { return expire(w, writeDeadliner.Se
 // FailReads is like [FailWrites] for reads of the request body.
 func FailReads(w http.ResponseWriter) bool { return expire(w, readDeadliner.SetReadDeadline) }
 
+// HidesConnection reports whether a wrapper keeps the server's writer private.
+func HidesConnection(w http.ResponseWriter) bool { return !is[writeDeadliner](innermost(w)) }
+
 // expire sets a deadline in the past on the first writer in the chain of w that supports the
 // deadline, and reports whether there is such a writer.
 func expire[T any](w http.ResponseWriter, setDeadline func(T, time.Time) error) (reached bool) {
@@ -64,8 +67,7 @@ func Abort(w http.ResponseWriter, r *http.Request) bool {
 // reset closes the connection with a TCP reset.
 func reset(w http.ResponseWriter) bool {
 	// Use the innermost writer, because gin's refuses to hijack after the body has started.
-	writers := slices.Collect(chain(w, unwrapOrField))
-	hijacker, ok := writers[len(writers)-1].(http.Hijacker)
+	hijacker, ok := innermost(w).(http.Hijacker)
 	if !ok {
 		return false
 	}
@@ -145,6 +147,12 @@ func chain(w http.ResponseWriter, next func(http.ResponseWriter) http.ResponseWr
 			current = next(current)
 		}
 	}
+}
+
+// innermost returns the server's writer, or the wrapper that hides it.
+func innermost(w http.ResponseWriter) http.ResponseWriter {
+	writers := slices.Collect(chain(w, unwrapOrField))
+	return writers[len(writers)-1]
 }
 
 func unwrap(w http.ResponseWriter) http.ResponseWriter {

@@ -73,7 +73,7 @@ func Monitor(w http.ResponseWriter) (http.ResponseWriter, *Writer) {
 // InheritProgress counts what outer middleware has already written, if outer records its [Progress].
 func (w *Writer) InheritProgress(outer http.ResponseWriter) {
 	if p, ok := outer.(Progress); ok && p.Written() {
-		w.status = p.Status()
+		w.status = int32(p.Status())
 		w.size = p.Size()
 	}
 }
