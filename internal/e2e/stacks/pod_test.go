@@ -101,7 +101,7 @@ func startServer(t *testing.T, p protocol, nginx string, h http.Handler) (url st
 
 	client = srv.Client()
 	if nginx != "" {
-		client = startNginx(t, p, srv.URL, nginx)
+		client = startNginx(t, p, srv.Listener.Addr().String(), nginx)
 	}
 	client.Timeout = timeout
 	return srv.URL, client
@@ -119,10 +119,11 @@ http {
 	fastcgi_temp_path tmp;
 	uwsgi_temp_path tmp;
 	scgi_temp_path tmp;
+	upstream pods { %s }
 	server {
-		listen unix:%s;
+		listen %s;
 		location / {
-			proxy_pass %s;
+			proxy_pass http://pods;
 			proxy_set_header Host $host;
 			proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
 			proxy_set_header X-Request-Id $request_id;
@@ -133,13 +134,23 @@ http {
 error_log stderr notice;
 `
 
+// runNginx starts an nginx with the directives of its upstream and location blocks.
+func runNginx(t *testing.T, upstream, listen, location string) {
+	nginx := testkit.Program(t, "nginx", "apt-get install nginx")
+	dir := t.TempDir()
+	config := filepath.Join(dir, "nginx.conf")
+	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, upstream, listen, location), 0o600))
+
+	// nginx logs its version after it has opened the socket.
+	proctest.Start(t, exec.Command(nginx, "-p", dir, "-c", config, "-e", "stderr")).WaitFor(": nginx/")
+}
+
 // startNginx returns a client that sends every request through a new nginx to upstream.
 func startNginx(t *testing.T, p protocol, upstream, directives string) *http.Client {
-	nginx := testkit.Program(t, "nginx", "apt-get install nginx")
 	dir, err := os.MkdirTemp("", "nginx") // The path of t.TempDir is too long for a socket.
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	socket, config := filepath.Join(dir, "socket"), filepath.Join(dir, "nginx.conf")
+	socket := filepath.Join(dir, "socket")
 
 	listen, versions := socket, new(http.Protocols)
 	if p == http2 {
@@ -148,10 +159,8 @@ func startNginx(t *testing.T, p protocol, upstream, directives string) *http.Cli
 	} else {
 		versions.SetHTTP1(true)
 	}
-	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, listen, upstream, directives), 0o600))
+	runNginx(t, "server "+upstream+";", "unix:"+listen, directives)
 
-	// nginx logs its version after it has opened the socket.
-	proctest.Start(t, exec.Command(nginx, "-p", dir, "-c", config, "-e", "stderr")).WaitFor(": nginx/")
 	return &http.Client{Transport: &http.Transport{
 		Protocols: versions,
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {

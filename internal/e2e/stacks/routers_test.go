@@ -25,6 +25,7 @@ import (
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/e2e/chromium"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -42,6 +43,7 @@ func TestMain(m *testing.M) {
 	gin.DefaultWriter, gin.DefaultErrorWriter = io.Discard, io.Discard
 	chimw.DefaultLogger = chimw.RequestLogger(&chimw.DefaultLogFormatter{Logger: discardLog})
 	m.Run()
+	chromium.Close()
 }
 
 // A handler returns nil, errDeclined or its context's error. Each router reports errDeclined

@@ -195,29 +195,68 @@ func testStalledClient(t *testing.T, s stack) {
 	guardtest.Await[lock.Released](t, &a.events)
 }
 
+func startHTTP3(t *testing.T, h http.HandlerFunc) (url string, client *http3.Transport) {
+	certificates := httptest.NewTLSServer(nil)
+	t.Cleanup(certificates.Close)
+	conn, err := net.ListenPacket("udp", "127.0.0.1:0")
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = conn.Close() })
+
+	server := &http3.Server{TLSConfig: certificates.TLS, Handler: h}
+	go func() { _ = server.Serve(conn) }()
+	t.Cleanup(func() { _ = server.Close() })
+
+	client = &http3.Transport{TLSClientConfig: certificates.Client().Transport.(*http.Transport).TLSClientConfig}
+	t.Cleanup(func() { _ = client.Close() })
+	return "https://" + conn.LocalAddr().String(), client
+}
+
+func TestDetachedPaymentSurvivesAClosedHTTP3Connection(t *testing.T) {
+	var charges, requests atomic.Int32
+	var paid atomic.Bool
+	charging, retried := make(chan struct{}), make(chan struct{})
+	guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithDetach(timeout), middleware.WithWait(timeout))
+	pay := guard(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		if paid.Load() {
+			return
+		}
+		if n := charges.Add(1); n == 1 {
+			close(charging)
+			<-retried
+		}
+		paid.Store(r.Context().Err() == nil) // like a write to a database
+	}))
+	url, first := startHTTP3(t, func(w http.ResponseWriter, r *http.Request) {
+		if n := requests.Add(1); n == 2 {
+			close(retried)
+		}
+		pay.ServeHTTP(w, r)
+	})
+
+	go sitetest.Post(&http.Client{Transport: first}, url)
+	<-charging
+	require.NoError(t, first.Close())
+
+	second := &http3.Transport{TLSClientConfig: first.TLSClientConfig}
+	defer second.Close()
+	require.NoError(t, sitetest.Post(&http.Client{Transport: second}, url).Err)
+	assert.EqualValues(t, 1, charges.Load())
+}
+
 func TestHTTP3BodiesOfUnknownLength(t *testing.T) {
 	var runs atomic.Int32
 	guard := httplock.New(memlock.New(), keyfuncs.Path, middleware.WithReplay(replay.New(nil, time.Minute)))
 	guarded := guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, runs.Add(1)) }))
 
-	certificates := httptest.NewTLSServer(nil)
-	defer certificates.Close()
-	conn, err := net.ListenPacket("udp", "127.0.0.1:0")
-	require.NoError(t, err)
-	defer conn.Close()
-	server := &http3.Server{TLSConfig: certificates.TLS, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	url, client := startHTTP3(t, func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/consumed" {
 			_, _ = io.CopyN(io.Discard, r.Body, 3)
 		}
 		guarded.ServeHTTP(w, r)
-	})}
-	go func() { _ = server.Serve(conn) }()
-	defer server.Close()
-	client := &http3.Transport{TLSClientConfig: certificates.Client().Transport.(*http.Transport).TLSClientConfig}
-	defer client.Close()
+	})
 
 	send := func(method, path string, body io.Reader) string {
-		r, err := http.NewRequestWithContext(t.Context(), method, "https://"+conn.LocalAddr().String()+path, body)
+		r, err := http.NewRequestWithContext(t.Context(), method, url+path, body)
 		require.NoError(t, err)
 		r.Header.Set("Idempotency-Key", "k")
 		a := sitetest.Read(client.RoundTrip(r))
