@@ -157,6 +157,19 @@ func TestForwardedResponseIsReplayed(t *testing.T) {
 	}
 }
 
+func TestForwardedResponseIsReplayedIfTheTargetHasMoreMiddleware(t *testing.T) {
+	guard := ginlock.New(memlock.New(), keyfuncs.Const("order"), middleware.WithReplay(replay.New(nil, time.Minute)))
+	var runs atomic.Int32
+	router := gin.New()
+	router.POST("/v1", guard, forwardTo(router, "/v2"))
+	router.POST("/v2", gin.Recovery(), guard, func(c *gin.Context) { c.String(http.StatusCreated, "run %d", runs.Add(1)) })
+	srv := sitetest.Serve(t, router, false)
+
+	for range 2 {
+		assert.Equal(t, "run 1", sitetest.Post(srv.Client(), srv.URL+"/v1", sitetest.Set("Idempotency-Key", "k")).Text)
+	}
+}
+
 func TestForwardedResponseIsReplayedOnAnUnknownGin(t *testing.T) {
 	ginlock.ForgetGin(t)
 	router := gin.New()

@@ -47,6 +47,16 @@ func TestFenceFollowsTheServerClockAndNeverFalls(t *testing.T) {
 	}
 }
 
+func TestSingleRedisGrantsNoLockWithoutAccessToTheFence(t *testing.T) {
+	t.Parallel()
+	srv := redistest.Start(t, "user app on >secret ~"+prefix+"key +@all")
+	l := open(t, dialWith(t, &redis.Options{Addr: srv.Addr(), Username: "app", Password: "secret"}))
+
+	_, err := l.Acquire(t.Context(), "key", lock.Options{})
+	require.ErrorIs(t, err, lock.ErrUnavailable)
+	assert.ErrorContains(t, err, "NOPERM")
+}
+
 func TestOwnRedisKeysExpireAndBlockNoMutex(t *testing.T) {
 	t.Parallel()
 	srv := redistest.Start(t, "user app on >secret ~reqlock:* +ping +set +get +del +pexpire +pttl +time +eval +evalsha")

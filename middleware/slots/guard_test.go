@@ -297,6 +297,21 @@ func TestNestedGuardsTakeOneSlot(t *testing.T) {
 	})
 }
 
+func TestInnerGuardWaitsForASlotOfAnotherPool(t *testing.T) {
+	inBubble(t, func(t *testing.T, l lock.Locker, p *slots.Pool) {
+		larger, err := slots.New(l, slots.Config{Name: "larger", Size: 2})
+		require.NoError(t, err)
+		outer := newGuard(t, l, larger)
+		inner := newGuard(t, l, p)
+		h := httplock.Wrap(outer)(httplock.Wrap(inner)(new(model)))
+
+		started := time.Now()
+		first, second := post(h, "/1", ""), post(h, "/2", "")
+		assert.Equal(t, []int{200, 200}, []int{(<-first).Code, (<-second).Code})
+		assert.Equal(t, 2*time.Second, time.Since(started), "the inner pool has one slot")
+	})
+}
+
 func TestPanicFreesTheSlot(t *testing.T) {
 	inBubble(t, func(t *testing.T, l lock.Locker, p *slots.Pool) {
 		h := httplock.Wrap(newGuard(t, l, p))(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic("broken") }))

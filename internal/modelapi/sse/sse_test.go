@@ -55,6 +55,7 @@ func FuzzParser(f *testing.F) {
 			f.Add(strings.ReplaceAll(stream, "\n", lineEnd))
 		}
 	}
+	f.Add("data: a\r\n\ndata: b\rdata: c\n\n") // mixed line endings
 	f.Fuzz(func(t *testing.T, stream string) {
 		for _, size := range []int{1, 2, 7, len(stream) + 1} {
 			require.Equal(t, reference(stream), parse(stream, size), "pieces of %d bytes", size)
