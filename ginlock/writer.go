@@ -122,9 +122,7 @@ func replace(h, with http.Header) {
 }
 
 func (w *writer) Write(p []byte) (int, error) {
-	if len(p) > 0 { // An inner compressor makes an empty write for a handler that has given up.
-		w.late.begin(w, w.status)
-	}
+	w.late.beginBody(w, p)
 	w.begin()
 
 	n, err := w.ResponseWriter.Write(p)
@@ -247,6 +245,14 @@ func (l *lateResponse) begin(w gin.ResponseWriter, status int) {
 	}
 }
 
+// beginBody precedes a write of p. An empty write does not count, because an inner compressor makes
+// one for a handler that has given up.
+func (l *lateResponse) beginBody(w gin.ResponseWriter, p []byte) {
+	if len(p) > 0 {
+		l.begin(w, w.Status())
+	}
+}
+
 // A stoppableWriter is gin's own writer, except when the guard stops the handlers. Then
 // c.Stream ends, a [respwriter.LateError] is discarded, and a [respwriter.LateOK] waits for its body.
 type stoppableWriter struct {
@@ -302,7 +308,7 @@ func (w *stoppableWriter) Write(p []byte) (int, error) {
 	}
 	w.yield()
 
-	w.late.begin(w, w.Status())
+	w.late.beginBody(w, p)
 	n, err := w.ResponseWriter.Write(p)
 	w.late.Wrote(p, err)
 	return n, err
