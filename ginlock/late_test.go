@@ -57,7 +57,7 @@ func TestWebhookThatFinishesAfterATimeoutRunsOnce(t *testing.T) {
 		"204":          {none, status(204), 1},
 		"200":          {none, status(200), 1},
 		"no status":    {none, none, 3},
-		"empty write":  {none, func(c *gin.Context) { _, _ = c.Writer.Write(nil) }, 3},
+		"empty write":  {none, func(c *gin.Context) { _, _ = c.Writer.Write(nil) }, 1},
 		"early status": {status(200), none, 3},
 		"early header": {func(c *gin.Context) { c.AbortWithStatus(200) }, none, 3},
 		"500":          {none, status(500), 3},

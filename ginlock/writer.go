@@ -32,7 +32,7 @@ type writer struct {
 	size      int         // bytes of the body, or notWritten
 	held      http.Header // the header that is held back, or nil
 	begun     bool        // whether the guard's writer has received the header
-	discarded bool        // whether the guard's writer has not passed the header on
+	discarded bool        // whether the guard can replace the header with its denial
 	panicked  bool        // whether the target of router.HandleContext has panicked
 	recovered bool        // whether an inner gin.Recovery has handled a panic
 	detaches  bool        // whether the guard has WithDetach
@@ -122,7 +122,7 @@ func replace(h, with http.Header) {
 }
 
 func (w *writer) Write(p []byte) (int, error) {
-	w.late.beginBody(w, p)
+	w.late.begin(w, w.status)
 	w.begin()
 
 	n, err := w.ResponseWriter.Write(p)
@@ -245,14 +245,6 @@ func (l *lateResponse) begin(w gin.ResponseWriter, status int) {
 	}
 }
 
-// beginBody precedes a write of p. An empty write does not count, because an inner compressor makes
-// one for a handler that has given up.
-func (l *lateResponse) beginBody(w gin.ResponseWriter, p []byte) {
-	if len(p) > 0 {
-		l.begin(w, w.Status())
-	}
-}
-
 // A stoppableWriter is gin's own writer, except when the guard stops the handlers. Then
 // c.Stream ends, a [respwriter.LateError] is discarded, and a [respwriter.LateOK] waits for its body.
 type stoppableWriter struct {
@@ -308,7 +300,7 @@ func (w *stoppableWriter) Write(p []byte) (int, error) {
 	}
 	w.yield()
 
-	w.late.beginBody(w, p)
+	w.late.begin(w, w.Status())
 	n, err := w.ResponseWriter.Write(p)
 	w.late.Wrote(p, err)
 	return n, err

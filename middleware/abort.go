@@ -121,12 +121,14 @@ func (req *request) abort() {
 }
 
 // breakConnection prevents outer middleware that recovers from a panic, as gin's does, from
-// ending a partial response normally.
+// ending a partial response normally. Inside a shared response, only abortShared can send the header,
+// so breakConnection then leaves the abort to it.
 func (req *request) breakConnection() {
 	sendsHeader := req.mustPreventRepeat()
 	shared := sharedScope(req.r.Context()) // If it exists, its Sharer can still be writing.
 	if shared != nil && sendsHeader {
 		shared.flags.Or(innerAborted)
+		respwriter.FailWritesSoon(req.client) // A stalled client must not block the Sharer.
 		return
 	}
 	if sendsHeader {
@@ -172,8 +174,7 @@ func (req *request) abortUnsent(ran bool) {
 	}
 
 	// After a disconnect or its timeout, http.TimeoutHandler sends its own response and fails the writes.
-	gaveUp := clientLeft(ctx) || context.Cause(ctx) == context.DeadlineExceeded
-	answeredByOuter := ran && gaveUp && respwriter.HidesConnection(req.client)
+	answeredByOuter := ran && ctx.Err() != nil && respwriter.InTimeoutHandler(req.client)
 	if !answeredByOuter {
 		req.abort()
 	}

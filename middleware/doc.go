@@ -52,7 +52,8 @@
 //
 // A rejected request gets a [Denial], and so does a request whose handler was stopped
 // before it wrote anything. If a stopped handler has written part of a response, the
-// guard aborts the response so that the client sees an error. The guard does not abort
+// guard aborts the response so that the client sees an error. On HTTP/1, the header normally
+// precedes the abort, so that browsers do not repeat the request. The guard does not abort
 // a response that has reached its Content-Length, has no body, or was hijacked. It also
 // delivers a complete JSON object or array that the handler began after the cancellation,
 // with a 2xx status and without a flush, unless the cause was a Stop or an interrupt.

@@ -30,7 +30,7 @@ func (req *request) runHandler() outcome {
 		previous := own.DiscardLateError(ctx)
 		defer own.DiscardLateError(previous)
 	}
-	defer req.notePanic(ctx, w, sent, encoding)
+	defer req.notePanic(ctx, w, sent, encoding) // must run before DiscardLateError resets the writer
 	defer req.reportRejectionInStream(ctx, w)
 
 	req.next.ServeHTTP(w, r)
@@ -175,7 +175,8 @@ func (req *request) shareTap() {
 func (req *request) preventCompression(r *http.Request) {
 	readsUsage := req.spending != nil && modelapi.TapFrom(req.ctx).InUse()
 	hasReaders := req.claim != nil || req.stream.logging() || readsUsage
-	if hasReaders && r.Header["Accept-Encoding"] != nil {
+	isWebhook := req.guard.preset.PerKey // On the fallback, a compressor's default 200 would confirm the event.
+	if (hasReaders || isWebhook) && r.Header["Accept-Encoding"] != nil {
 		r.Header = maps.Clone(r.Header)
 		r.Header.Del("Accept-Encoding")
 	}

@@ -164,14 +164,15 @@ func (req *request) join() outcome {
 // share calls the Sharer with the writer of a Tap, and aborts the response if the handler has panicked.
 func (req *request) share(w http.ResponseWriter, r *http.Request, call Call) (led bool, err error) {
 	w, sent := respwriter.Monitor(w)
+	outerEncoding := w.Header()["Content-Encoding"]
 	panicked := true
 	defer func() { req.abortShared(sent, panicked) }()
 
 	led, err = req.guard.sharer.Share(w, r, call)
 	panicked = false
 
-	if !led {
-		req.mayFakeSuccess = followsDefaultOK(sent)
+	if !led && errors.Is(err, ErrBrokenOff) {
+		req.mayFakeSuccess = mayBeDefaultOK(w, sent, outerEncoding) || req.guard.sharesWebhooks.Load()
 	}
 	return led, err
 }

@@ -33,20 +33,28 @@ func (req *request) recognizesRepeat() bool {
 
 // noteKeyed makes an Idempotency-Key or an event ID visible to the other guards of the request.
 func (req *request) noteKeyed() {
-	if req.entry.keyed() {
-		cmp.Or(outermostScope(req.r.Context()), req.scope).flags.Or(anyKeyed)
+	if !req.entry.keyed() {
+		return
+	}
+
+	ctx := req.r.Context()
+	outermost := cmp.Or(outermostScope(ctx), req.scope)
+	outermost.flags.Or(anyKeyed)
+
+	isWebhook := req.guard.preset.PerKey
+	if shared := sharedScope(ctx); shared != nil && isWebhook {
+		shared.guard.sharesWebhooks.Store(true)
 	}
 }
 
-// mayBeDefaultOK reports whether the response is a 200 that the handler may not have written. w is the
-// handler's writer, and outerEncoding is the Content-Encoding from before the handler ran.
-func mayBeDefaultOK(w http.ResponseWriter, sent respwriter.Progress, outerEncoding []string) bool {
-	encoded := outerEncoding == nil && w.Header()["Content-Encoding"] != nil
-	return respwriter.MayBeDefaultOK(sent, encoded)
-}
+// maxEmptyEncoding is the size of a gzip stream without content. Other encodings need fewer bytes.
+const maxEmptyEncoding = 23
 
-// followsDefaultOK is like mayBeDefaultOK for a follower, which cannot tell who wrote an empty 200.
-func followsDefaultOK(sent *respwriter.Writer) bool {
-	emptyOK := sent.Status() == http.StatusOK && sent.Size() == 0
-	return emptyOK || respwriter.MayBeDefaultOK(sent, false)
+// mayBeDefaultOK reports whether the response is a 200 without content. Inner routers, buffers and
+// compressors write such a response for a handler that wrote nothing, even during a panic. An abort must
+// not show it. outerEncoding is the Content-Encoding from before the handler ran.
+func mayBeDefaultOK(w http.ResponseWriter, sent respwriter.Progress, outerEncoding []string) bool {
+	encodedInside := outerEncoding == nil && respwriter.Encoded(w, sent)
+	mayBeEmpty := sent.Size() == 0 || (encodedInside && sent.Size() <= maxEmptyEncoding)
+	return sent.Status() == http.StatusOK && mayBeEmpty
 }

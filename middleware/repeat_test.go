@@ -84,6 +84,7 @@ func TestAbortShowsNoDefaultOK(t *testing.T) {
 	for name, handler := range map[string]http.HandlerFunc{
 		"empty gzip after a stop":   func(w http.ResponseWriter, r *http.Request) { loseLease(r); writeEmptyGzip(w) },
 		"empty gzip in a panic":     func(w http.ResponseWriter, _ *http.Request) { defer writeEmptyGzip(w); panic("broken") },
+		"default status in a panic": func(w http.ResponseWriter, _ *http.Request) { defer w.WriteHeader(200); panic("broken") },
 		"empty write in a panic":    func(w http.ResponseWriter, _ *http.Request) { defer w.Write(nil); panic("broken") },
 		"panic after a stopped 200": func(w http.ResponseWriter, r *http.Request) { loseLease(r); w.WriteHeader(200); panic("broken") },
 	} {
@@ -154,6 +155,23 @@ func TestStalledClientDelaysTheAbortButKeepsNoKey(t *testing.T) {
 	}
 }
 
+func TestStalledLeaderKeepsNoOuterKeyAfterAnInnerAbort(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		inner := wrap(newGuard(t, guardtest.NewLosable()), func(w http.ResponseWriter, r *http.Request) {
+			write(w, "half")
+			flush(w)
+			loseLease(r)
+		})
+		leader := wrap(newGuard(t, memlock.New(), features["join"]()), inner.ServeHTTP)
+		sendOverPipe(t, wrap(newGuard(t, locks), leader.ServeHTTP), "HTTP/1.1", "\r\n")
+
+		time.Sleep(time.Second)
+		synctest.Wait()
+		requireFree(t, locks)
+	})
+}
+
 func TestHeaderArrivesDespiteAStalledUpload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := sendOverPipe(t, wrap(newGuard(t, memlock.New()), writeAndPanic), "HTTP/1.1", stalledUpload)
@@ -168,4 +186,13 @@ func TestHTTP10ClientGetsNoPartWithoutAReset(t *testing.T) {
 
 	received, _ := io.ReadAll(conn)
 	assert.Empty(t, string(received))
+}
+
+func TestUnchunkedPartDoesNotLookWhole(t *testing.T) {
+	srv := guarded(t, http1, newGuard(t, memlock.New()), func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Transfer-Encoding", "identity")
+		writeAndPanic(w, r)
+	})
+
+	assert.Error(t, fetch(srv).Err)
 }

@@ -3,6 +3,7 @@ package stacks_test
 import (
 	"bytes"
 	"cmp"
+	"context"
 	"html/template"
 	"io"
 	"net/http"
@@ -24,6 +25,7 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
@@ -104,6 +106,8 @@ var shortGuards = []*shortGuard{
 	{name: "lock in leader", layers: []newGuard{newJoining, lockOn("b")}},
 	{name: "lock in Webhook", layers: []newGuard{newWebhook, lockOn("b")}, keyed: true, records: true, webhook: true},
 	{name: "Webhook in leader", layers: []newGuard{newJoining, newWebhook}, keyed: true, records: true, webhook: true},
+	{name: "follower of Webhook", layers: []newGuard{newJoining, newWebhook}, keyed: true, records: true, webhook: true, follower: true},
+	{name: "Webhook on the fallback", layers: []newGuard{newWebhookInOutage}, keyed: true, records: true, webhook: true},
 }
 
 func lockOn(key string, opts ...middleware.Option) newGuard {
@@ -128,9 +132,20 @@ func newPayments(l lock.Locker) (*middleware.Guard, error) {
 	return preset.Payments(l, preset.PaymentsConfig{User: user, Resource: user}, ignoreEvents)
 }
 
+var shopEvents = preset.WebhookConfig{Source: "shop", EventID: user, Verify: func(*http.Request, []byte) error { return nil }}
+
 func newWebhook(l lock.Locker) (*middleware.Guard, error) {
-	acceptAll := func(*http.Request, []byte) error { return nil }
-	return preset.Webhook(l, preset.WebhookConfig{Source: "shop", EventID: user, Verify: acceptAll}, ignoreEvents)
+	return preset.Webhook(l, shopEvents, ignoreEvents)
+}
+
+func newWebhookInOutage(l lock.Locker) (*middleware.Guard, error) {
+	return preset.Webhook(unavailable{memlock.New()}, shopEvents, middleware.WithFallback(l), middleware.WithOutageWait(0), ignoreEvents)
+}
+
+type unavailable struct{ *memlock.Locker }
+
+func (unavailable) Acquire(context.Context, string, lock.Options) (lock.Lease, error) {
+	return nil, lock.ErrUnavailable
 }
 
 type httpChain []func(http.Handler) http.Handler

@@ -159,15 +159,8 @@ var acceptedDifferences = []difference{
 	{repeated, func(c shortCase) bool { return c.guard.webhook && c.ending != returns }},
 	// A follower runs the handler itself if its leader leaves the response to gin's outer middleware.
 	{repeated, func(c shortCase) bool { return c.guard.follower && c.stack.isGin() && c.handler.status == 0 }},
-	// A follower cannot tell whether an aborted, empty 200 comes from the handler.
-	{repeated, func(c shortCase) bool { return c.guard.follower && c.ending != returns && c.handler.isEmptyOK() }},
-	// Neither can the guard, if an inner compressor has ended that response.
-	{repeated, func(c shortCase) bool {
-		return c.stack == ginInnerGzip && c.ending == panicsAfter && c.handler.isEmptyOK()
-	}},
-	{repeated, func(c shortCase) bool {
-		return c.stack == httpInnerGzip && c.ending != returns && c.handler.isEmptyOK()
-	}},
+	// An abort must not show a 200 without content, if that can be the default of inner middleware.
+	{repeated, mayBeDefaultOK},
 	// The guard cannot reach the connection, and warns.
 	{repeated, func(c shortCase) bool { return c.stack == hidesConnection && c.ending != returns }},
 	{wrongEnding, func(c shortCase) bool { return c.stack == hidesConnection && c.ending == panicsAfter }},
@@ -188,6 +181,18 @@ var acceptedDifferences = []difference{
 	{wrongEnding, func(c shortCase) bool {
 		return c.guard.plain && c.stack.isGin() && c.stack.buffers && c.handler.hasBody
 	}},
+}
+
+func mayBeDefaultOK(c shortCase) bool {
+	switch {
+	case c.ending == returns:
+		return false
+	case c.stack.isGin():
+		return c.handler.isEmptyOK() && c.stack == ginInnerGzip && c.ending == panicsAfter
+	case c.stack == httpInnerGzip: // After a panic, the content stays in this compressor.
+		return c.handler.isEmptyOK() || (c.handler.status == http.StatusOK && c.ending == panicsAfter)
+	}
+	return c.handler.isEmptyOK() && (c.ending == panicsAfter || (c.ending == stoppedAfter && c.guard.follower))
 }
 
 func gzipHidesPanic(c shortCase) bool {

@@ -26,6 +26,11 @@ func FailReads(w http.ResponseWriter) bool { return expire(w, readDeadliner.SetR
 // HidesConnection reports whether a wrapper keeps the server's writer private.
 func HidesConnection(w http.ResponseWriter) bool { return !is[writeDeadliner](innermost(w)) }
 
+// InTimeoutHandler reports whether that wrapper belongs to [http.TimeoutHandler].
+func InTimeoutHandler(w http.ResponseWriter) bool {
+	return reflect.TypeOf(innermost(w)).String() == "*http.timeoutWriter"
+}
+
 // expire sets a deadline in the past on the first writer in the chain of w that supports the
 // deadline, and reports whether there is such a writer.
 func expire[T any](w http.ResponseWriter, setDeadline func(T, time.Time) error) (reached bool) {

@@ -1,7 +1,6 @@
 package respwriter
 
 import (
-	"bytes"
 	"net"
 	"net/http"
 	"reflect"
@@ -28,20 +27,31 @@ func SendHeader(w http.ResponseWriter, r *http.Request) {
 	if !known || state.finished || state.size > maxBuffered {
 		return
 	}
-	if !r.ProtoAtLeast(1, 1) && !state.canReset { // The client would take the part for the whole.
+
+	// If the end of the connection ends the body, only a reset keeps a part from looking whole.
+	unchunked := server.Header().Get("Transfer-Encoding") == "identity"
+	if unchunked || (!r.ProtoAtLeast(1, 1) && !state.canReset) {
 		return
 	}
 
 	// Timers bound the wait, because a new deadline would undo an earlier abort.
 	reads := time.AfterFunc(uploadWait, func() { FailReads(server) })
 	defer reads.Stop()
-	writes := time.AfterFunc(headerWait, func() { FailWrites(server) })
+	writes := FailWritesSoon(server)
 	defer writes.Stop()
 
 	if !state.hasStatus {
+		// Do not wait for the upload, because timeout middleware could use the writer meanwhile.
+		server.Header().Set("Connection", "close")
 		server.WriteHeader(http.StatusInternalServerError)
 	}
 	_ = http.NewResponseController(server).Flush() // The abort follows in any case.
+}
+
+// FailWritesSoon calls [FailWrites] when the time for sending a header has passed.
+func FailWritesSoon(w http.ResponseWriter) *time.Timer {
+	server := innermost(w) // A router can reuse its own writer for another request.
+	return time.AfterFunc(headerWait, func() { FailWrites(server) })
 }
 
 // A serverState describes a response inside net/http's HTTP/1 server.
@@ -68,30 +78,4 @@ func stateOf(w http.ResponseWriter) (state serverState, known bool) {
 		finished:  !response.FieldByName("handlerDone").IsZero(),
 		canReset:  conn.Type() == reflect.TypeFor[*net.TCPConn](),
 	}, true
-}
-
-// The sizes of a gzip stream without content.
-const minEmptyGzip, maxEmptyGzip = 20, 23
-
-var gzipMagic = []byte{0x1f, 0x8b}
-
-// MayBeDefaultOK reports whether the response is a 200 that an inner compressor can have begun for
-// a handler that wrote nothing. Even after a panic, a compressor ends with an empty write or an empty
-// gzip stream. encoded tells whether the response has got a Content-Encoding inside the guard.
-func MayBeDefaultOK(p Progress, encoded bool) bool {
-	emptySize := p.Size() == 0 || (p.Size() >= minEmptyGzip && p.Size() <= maxEmptyGzip)
-	if p.Status() != http.StatusOK || !emptySize {
-		return false
-	}
-	if own, ok := p.(*Writer); ok { // more exact, because an outer compressor can set its header late
-		return own.mayBeEmpty
-	}
-	return p.Size() == 0 || encoded
-}
-
-// noteBodyStart precedes each Write, and records what [MayBeDefaultOK] needs.
-func (w *Writer) noteBodyStart(p []byte) {
-	if w.size == 0 {
-		w.mayBeEmpty = len(p) == 0 || bytes.HasPrefix(p, gzipMagic)
-	}
 }

@@ -53,8 +53,8 @@ func (w *Writer) DiscardLateError(ctx context.Context) (previous context.Context
 // HoldsOK reports whether the handler has written only a [LateOK].
 func (w *Writer) HoldsOK() bool { return w.holdsOK }
 
-// holdOK holds the status back if it is a [LateOK], and reports whether a status is held back.
-func (w *Writer) holdOK(status int) bool {
+// holdIfLateOK holds the status back if it is a [LateOK], and reports whether a status is held back.
+func (w *Writer) holdIfLateOK(status int) bool {
 	if w.handler != nil && !w.Written() && LateOK(w.handler, status, w) {
 		w.holdsOK = true
 	}

@@ -90,7 +90,12 @@ func (w *Writer) LateSuccess() *LateSuccess {
 
 // begin precedes each call that can send the header.
 func (w *Writer) begin(status int) {
-	if w.handler != nil && !w.Written() {
+	if w.Written() {
+		return
+	}
+
+	w.encoded = w.Header()["Content-Encoding"] != nil
+	if w.handler != nil {
 		w.late = NewLateSuccess(w.handler, status)
 	}
 }
