@@ -106,7 +106,9 @@ func main() {
 
 func newHandler(locks lock.Locker, outageWait time.Duration) http.Handler {
 	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
-	guarded := httplock.New(locks, key, middleware.WithOutageWait(outageWait))
+	guarded := httplock.New(locks, key,
+		middleware.WithOutageWait(outageWait),
+		middleware.WithDetach(time.Minute)) // A disconnect does not cancel a running payment.
 	mux := http.NewServeMux()
 	mux.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(pay)))
 	return mux
@@ -123,6 +125,6 @@ func pay(w http.ResponseWriter, r *http.Request) {
 	select {
 	case <-time.After(500 * time.Millisecond): // simulates the call to the bank
 		fmt.Fprintf(w, "order %s: paid, fence %d\n", r.PathValue("order"), lease.Fence())
-	case <-r.Context().Done(): // The client has left, or the lease is lost and the guard responds.
+	case <-r.Context().Done(): // The lease is lost, and the guard responds.
 	}
 }

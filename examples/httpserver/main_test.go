@@ -1,12 +1,15 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"os/exec"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -15,6 +18,7 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -47,6 +51,18 @@ func TestOneProcessWithoutRedis(t *testing.T) {
 	assert.Contains(t, sendPayment(t, payURL(p)), "order 42: paid, fence ")
 	p.Terminate()
 	assert.Zero(t, p.ExitCode())
+}
+
+func TestPaymentContinuesAfterADisconnect(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, disconnect := context.WithCancel(t.Context())
+		time.AfterFunc(100*time.Millisecond, disconnect)
+		r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/orders/42/pay", nil)
+
+		begin := time.Now()
+		newHandler(memlock.New(), 0).ServeHTTP(httptest.NewRecorder(), r)
+		assert.Equal(t, 500*time.Millisecond, time.Since(begin), "the call to the bank must finish")
+	})
 }
 
 // The processes start before Redis, and must serve as soon as Redis is up.
