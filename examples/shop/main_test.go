@@ -145,6 +145,7 @@ func TestStartErrorsHideThePassword(t *testing.T) {
 		{"-db", "postgres://user:a@secret@" + closed + "/shop"},
 		{"-db", "postgres://user:a@" + closed + "/secret@" + closed + "/shop"},
 		{"-db", "postgres://user:secret"},
+		{"-db", "postgres://user:secret%zz@" + closed + "/shop"},
 		{"-db", "postgresql+asyncpg://user:secret@" + closed + "/shop?sslmode=disable"},
 		{"-db", "host=localhost;password=secret"},
 		{"-db", "password=a secret"},
@@ -156,8 +157,10 @@ func TestStartErrorsHideThePassword(t *testing.T) {
 		assert.NotContains(t, p.Output(), "secret")
 	}
 
-	p := proctest.Start(t, exec.Command(shop, "-db", "postgres://user:secret@"+closed+"/shop?sslmode=requir"))
-	assert.NotZero(t, p.ExitCode())
-	assert.Contains(t, p.Output(), "sslmode is invalid")
-	assert.NotContains(t, p.Output(), "secret")
+	for _, password := range []string{"secret", "secret%40secret", "secret!$&'()*+,;=~secret"} {
+		p := proctest.Start(t, exec.Command(shop, "-db", "postgres://user:"+password+"@"+closed+"/shop?sslmode=verify-full&sslrootcert=missing.pem"))
+		assert.NotZero(t, p.ExitCode())
+		assert.Contains(t, p.Output(), "open missing.pem")
+		assert.NotContains(t, p.Output(), "secret")
+	}
 }

@@ -29,5 +29,9 @@ func TestPaymentServiceHidesThePasswordOfAnInvalidDatabaseURL(t *testing.T) {
 		assert.NotContains(t, output, "secret")
 	}
 
+	output := startWith("postgres://user:secret%40secret@" + closed + "/shop?sslmode=verify-full&sslrootcert=missing.pem")
+	assert.Contains(t, output, "open missing.pem")
+	assert.NotContains(t, output, "secret")
+
 	assert.Contains(t, startWith(pgtest.Database(t)+"&application_name=shop@pod"), "table of schema.sql", "a valid URL can have a second @")
 }
