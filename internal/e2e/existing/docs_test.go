@@ -120,7 +120,8 @@ func addForm(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, che
 	if err != nil {
 		return err
 	}
-	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: key}, middleware.WithJoin(sharer))
+	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: key},
+		middleware.WithJoin(sharer), middleware.WithWait(30*time.Second))
 	if err != nil {
 		return err
 	}
