@@ -5,30 +5,28 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"os/signal"
+	"sync"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
-	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
-	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
 // This file holds the code of docs/reference/guard.md, docs/reference/interrupting.md and docs/operation/deployment.md.
 
-var _ = []any{interruptOlder, interruptLastEvent}
+var _ = []any{interruptOlder, interruptLastEvent, serveUntilSignal}
 
 func interruptOlder(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
 	guarded := httplock.New(locks, key, middleware.WithInterrupt(5*time.Second))
@@ -42,7 +40,7 @@ func interruptLastEvent(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func serveUntilSignal(srv *http.Server, locks io.Closer, rdb *redis.Client) error {
+func serveUntilSignal(srv *http.Server, background *sync.WaitGroup, locks io.Closer, rdb *redis.Client) error {
 	signalled, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
 	defer stop()
 
@@ -58,48 +56,40 @@ func serveUntilSignal(srv *http.Server, locks io.Closer, rdb *redis.Client) erro
 	ctx, cancel := context.WithTimeout(context.Background(), 135*time.Second)
 	defer cancel()
 	return errors.Join(
-		srv.Shutdown(ctx), // 1. Wait for running and waiting requests.
-		locks.Close(),     // 2. Close the Locker.
-		rdb.Close(),       // 3. Close the Redis client.
+		srv.Shutdown(ctx),        // 1. Wait for running and waiting requests.
+		waitFor(ctx, background), // 2. Wait for background work.
+		locks.Close(),            // 3. Close the Locker.
+		rdb.Close(),              // 4. Close the Redis client.
 	)
 }
 
-func TestDocumentedShutdownFinishesRequests(t *testing.T) {
-	rdb := redis.NewClient(&redis.Options{Addr: redistest.Start(t).Addr()})
-	locks, err := redislock.New(rdb)
-	require.NoError(t, err)
-	draining := make(chan struct{})
-	slowHandler := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.(http.Flusher).Flush()
-		<-draining
-		fmt.Fprint(w, "finished")
-	})
-	listening := make(chan struct{})
-	srv := &http.Server{Addr: redistest.FreeAddr(t), Handler: httplock.New(locks, keyfuncs.Const("k"))(slowHandler)}
-	srv.BaseContext = func(net.Listener) context.Context {
-		close(listening)
-		return context.Background()
-	}
-	srv.RegisterOnShutdown(func() { close(draining) })
+func waitFor(ctx context.Context, background *sync.WaitGroup) error {
+	done := make(chan struct{})
+	go func() {
+		background.Wait()
+		close(done)
+	}()
 
-	served := make(chan error, 1)
-	go func() { served <- serveUntilSignal(srv, locks, rdb) }()
 	select {
-	case <-listening:
-	case err := <-served:
-		t.Fatal(err)
+	case <-done:
+		return nil
+	case <-ctx.Done():
+		return fmt.Errorf("waiting for background work: %w", ctx.Err())
 	}
-	resp, err := http.Get("http://" + srv.Addr)
-	require.NoError(t, err)
-	defer resp.Body.Close()
+}
 
-	self, err := os.FindProcess(os.Getpid())
-	require.NoError(t, err)
-	require.NoError(t, self.Signal(syscall.SIGTERM))
-	require.NoError(t, <-served)
-	body, err := io.ReadAll(resp.Body)
-	require.NoError(t, err)
-	assert.Equal(t, "finished", string(body))
+// internal/e2e/guides runs the whole shutdown.
+func TestShutdownStopsWaitingAtItsTimeLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var background sync.WaitGroup
+		background.Go(func() { <-t.Context().Done() })
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+
+		start := time.Now()
+		assert.ErrorIs(t, waitFor(ctx, &background), context.DeadlineExceeded)
+		assert.Equal(t, time.Minute, time.Since(start))
+	})
 }
 
 func observeDenials(locks lock.Locker, key keyfuncs.Func, countDenial func(reason string)) func(http.Handler) http.Handler {

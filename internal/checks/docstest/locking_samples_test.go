@@ -19,7 +19,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// This file holds the code of docs/guides/locking.md. The guide's program is testdata/oneroute.
+// This file holds the code of docs/guides/locking.md, and the version check of docs/reference/lockers.md.
+// The guide's program is testdata/oneroute.
 
 func oneGinRoute(locks lock.Locker, key keyfuncs.Func) http.Handler {
 	guarded := ginlock.New(locks, key, middleware.WithWait(time.Second))
@@ -111,4 +112,10 @@ func save(ctx context.Context, db *sql.DB, document, body string, version int64)
 	}
 	rows, err := result.RowsAffected()
 	return rows == 1, err
+}
+
+// internal/e2e/guides runs this route.
+func _(router *gin.Engine, locks lock.Locker, key keyfuncs.Func, transaction, pay gin.HandlerFunc) {
+	guarded := ginlock.New(locks, key, middleware.WithWait(30*time.Second), middleware.WithDetach(time.Minute))
+	router.POST("/orders/:order/pay", guarded, transaction, pay) // not router.Use(transaction)
 }

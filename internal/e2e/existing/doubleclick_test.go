@@ -63,26 +63,6 @@ func TestDoubleClickInChromiumCharges(t *testing.T) {
 	}
 }
 
-func TestRetryAfterTheClientsTimeoutCharges(t *testing.T) {
-	for _, route := range paymentRoutes {
-		t.Run(route.name, func(t *testing.T) {
-			site := startPaymentSite(t, route.add)
-			patience, giveUp := context.WithCancel(t.Context())
-			go func() {
-				site.await(site.charging, "the first charge")
-				giveUp()
-			}()
-
-			first := sitetest.Post(http.DefaultClient, site.url+payPath, sitetest.Context(patience))
-			require.ErrorIs(t, first.Err, context.Canceled)
-
-			retry := sitetest.Post(http.DefaultClient, site.url+payPath)
-			assert.Equal(t, "paid\n", retry.Text)
-			assert.Equal(t, route.charges, site.charges.Load())
-		})
-	}
-}
-
 const (
 	payPath = "/orders/42/pay"
 	payForm = `<!doctype html><form method="post" action="` + payPath + `"><button style="width: 100px; height: 100px">Pay</button></form>`

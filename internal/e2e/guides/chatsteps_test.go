@@ -21,7 +21,7 @@ const demoHint = "reload the page"
 // chatStep returns the first shell block of the chat guide that contains text.
 func chatStep(t *testing.T, text string) string {
 	t.Helper()
-	for _, block := range codeBlocks(t, "chat.md", "sh") {
+	for _, block := range codeBlocks(t, "guides/chat.md", "sh") {
 		if strings.Contains(block, text) {
 			return block
 		}

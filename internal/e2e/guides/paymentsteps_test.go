@@ -39,7 +39,7 @@ func demoTempDir(t *testing.T) string {
 func TestPaymentDemoStartsWithOneCommandAndCleansUp(t *testing.T) {
 	t.Parallel()
 	testkit.Program(t, "curl", "apt-get install curl")
-	blocks := codeBlocks(t, "payments.md", "sh")
+	blocks := codeBlocks(t, "guides/payments.md", "sh")
 	temp := demoTempDir(t)
 	env := slices.Concat(noPaymentSettings, []string{"ADDR=127.0.0.1:0", "TMPDIR=" + temp})
 	demo := startShell(t, checkout, "exec "+blocks[0], "serving on", env...)
@@ -65,7 +65,7 @@ func TestPaymentCopyRunsAfterTheGuidesSteps(t *testing.T) {
 	t.Parallel()
 	testkit.Program(t, "curl", "apt-get install curl")
 	testkit.Program(t, "psql", "apt-get install postgresql-client")
-	blocks := codeBlocks(t, "payments.md", "sh")
+	blocks := codeBlocks(t, "guides/payments.md", "sh")
 	require.Len(t, blocks, 5)
 	dir := filepath.Join(t.TempDir(), "payments")
 	makeCopy, startPods, killPod := strings.ReplaceAll(blocks[2], "../my-payments", dir), blocks[3], blocks[4]

@@ -29,10 +29,10 @@ func read(t *testing.T, path string) string {
 	return string(text)
 }
 
-// codeBlocks returns the code blocks of a guide in the given language.
-func codeBlocks(t *testing.T, guide, language string) (blocks []string) {
+// codeBlocks returns the code blocks of a page below docs in the given language.
+func codeBlocks(t *testing.T, page, language string) (blocks []string) {
 	t.Helper()
-	for _, match := range regexp.MustCompile("(?s)```"+language+"\n(.*?)```").FindAllStringSubmatch(read(t, checkout+"/docs/guides/"+guide), -1) {
+	for _, match := range regexp.MustCompile("(?s)```"+language+"\n(.*?)```").FindAllStringSubmatch(read(t, checkout+"/docs/"+page), -1) {
 		blocks = append(blocks, match[1])
 	}
 	require.NotEmpty(t, blocks)
