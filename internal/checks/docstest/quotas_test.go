@@ -30,7 +30,8 @@ func quotaSetup(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) 
 			quota.Concurrent(4),
 		}
 	}
-	budget, err := quota.For(locks, []quota.Scope{{Name: "user", Subject: user, Limits: limits}}, quota.WithTransport())
+	budget, err := quota.For(locks, []quota.Scope{{Name: "user", Subject: user, Limits: limits}},
+		quota.WithTransport())
 	if err != nil {
 		log.Fatal(err)
 	}

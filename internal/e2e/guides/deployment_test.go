@@ -133,7 +133,7 @@ func sample(t *testing.T, page, language, text string) string {
 // underLoad starts payments and exports, calls step while they run, and then clicks each button again.
 // It returns when all clients have their responses. The exports are still running then.
 //
-// No client connects during step. The kernel resets a connection that arrives just as the listener
+// No client connects during step. A pod drops a connection that arrives just as its listener
 // closes, which docs/operation/deployment.md lists as a limit.
 func (d *deployment) underLoad(step func()) {
 	const clientsOfEachKind = 4 // The proxy alternates, so each kind reaches both pods.
