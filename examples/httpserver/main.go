@@ -125,6 +125,6 @@ func pay(w http.ResponseWriter, r *http.Request) {
 	select {
 	case <-time.After(500 * time.Millisecond): // simulates the call to the bank
 		fmt.Fprintf(w, "order %s: paid, fence %d\n", r.PathValue("order"), lease.Fence())
-	case <-r.Context().Done(): // The lease is lost, and the guard responds.
+	case <-r.Context().Done(): // The lease is lost, or the limit of WithDetach has passed.
 	}
 }

@@ -15,7 +15,7 @@ import (
 var ambiguousURL = regexp.MustCompile(`://.*[@/].*@`)
 
 // simpleURL matches a URL in which pgx can find the password, and so masks it in its errors.
-var simpleURL = regexp.MustCompile(`^postgres(ql)?://[\w.%-]*(:[^@/]*)?@[^@]*$`)
+var simpleURL = regexp.MustCompile(`^postgres(ql)?://[\w.-]*(:[^@/]*)?@[^@]*$`)
 
 // openDatabase is like pgxpool.New, but hides the errors that can contain a part of the password.
 func openDatabase(ctx context.Context, url string) (*pgxpool.Pool, error) {

@@ -145,6 +145,7 @@ func TestStartErrorsHideThePassword(t *testing.T) {
 		{"-db", "postgres://user:a@secret@" + closed + "/shop"},
 		{"-db", "postgres://user:a@" + closed + "/secret@" + closed + "/shop"},
 		{"-db", "postgres://user:secret"},
+		{"-db", "postgres://user%3Asecret@" + closed + "/shop?sslmode=requir"},
 		{"-db", "postgres://user:secret%zz@" + closed + "/shop"},
 		{"-db", "postgresql+asyncpg://user:secret@" + closed + "/shop?sslmode=disable"},
 		{"-db", "host=localhost;password=secret"},
