@@ -25,7 +25,7 @@ func serveMuxRouter(guard *middleware.Guard, pay http.HandlerFunc) http.Handler 
 
 func ginRouter(guard *middleware.Guard, pay gin.HandlerFunc) http.Handler {
 	router := gin.New()
-	router.Use(gin.Logger(), gin.Recovery(), ginlock.QuietAborts(), gzip.Gzip(gzip.DefaultCompression))
+	router.Use(gin.Logger(), gzip.Gzip(gzip.DefaultCompression), gin.Recovery(), ginlock.QuietAborts())
 	router.POST("/orders/:id", ginlock.Wrap(guard), pay)
 	return router
 }

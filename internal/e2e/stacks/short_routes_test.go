@@ -163,7 +163,6 @@ var (
 	ginGzipIfLong   = gzip.Gzip(gzip.BestSpeed, gzip.WithMinLength(1024))
 	ginRecovery     = gin.RecoveryWithWriter(nil)
 	ginTimeout      = &shortStack{name: "gin timeout", ginOuter: gin.HandlersChain{ginRecovery, gintimeout.New(gintimeout.WithTimeout(timeout)), renderErrors}, buffers: true}
-	ginOuterGzip    = &shortStack{name: "gin gzip", ginOuter: gin.HandlersChain{ginRecovery, ginlock.QuietAborts(), ginGzip, renderErrors}}
 	ginMinLength    = &shortStack{name: "gin gzip if long", ginOuter: gin.HandlersChain{ginRecovery, ginGzipIfLong, renderErrors}, buffers: true}
 	ginInnerGzip    = &shortStack{name: "gin inner gzip", ginOuter: gin.HandlersChain{ginRecovery}, ginInner: gin.HandlersChain{ginGzip, renderErrors}}
 	httpInnerGzip   = &shortStack{name: "inner gzip", outer: httpChain{recoverer}, inner: httpChain{sitetest.GzipIfAccepted}}
@@ -172,7 +171,8 @@ var (
 
 var shortStacks = []*shortStack{
 	{name: "gin", ginOuter: gin.HandlersChain{ginRecovery, renderErrors}},
-	ginOuterGzip, ginMinLength, ginInnerGzip, ginTimeout,
+	{name: "gin gzip", ginOuter: gin.HandlersChain{ginGzip, ginRecovery, ginlock.QuietAborts(), renderErrors}},
+	ginMinLength, ginInnerGzip, ginTimeout,
 	{name: "no middleware"},
 	{name: "chi", outer: httpChain{recoverer, chimw.Timeout(timeout), chimw.Compress(1)}},
 	{name: "gzhttp", outer: httpChain{recoverer, func(h http.Handler) http.Handler { return gzhttp.GzipHandler(h) }}, buffers: true},

@@ -167,7 +167,7 @@ var acceptedDifferences = []difference{
 
 	// Replay must read the response, so it switches an inner compressor off.
 	{otherHeaders, func(c shortCase) bool { return c.guard.records && c.stack.compressesInside() }},
-	// gin-contrib/gzip turns a panic before the body into a 2xx, also without a guard.
+	// Inside recovery, gin-contrib/gzip turns a panic before the body into a 2xx, also without a guard.
 	{falseSuccess, gzipHidesPanic},
 	{wrongEnding, gzipHidesPanic},
 	// Inside the guard, gin-contrib/gzip ends a response that it does not compress, and adds a length.
@@ -196,7 +196,7 @@ func mayBeDefaultOK(c shortCase) bool {
 }
 
 func gzipHidesPanic(c shortCase) bool {
-	onGinsWriter := c.stack == ginOuterGzip || c.stack == ginMinLength || (c.stack == ginInnerGzip && c.guard.plain)
+	onGinsWriter := c.stack == ginMinLength || (c.stack == ginInnerGzip && c.guard.plain)
 	return onGinsWriter && c.ending == panicsAfter && !c.handler.hasBody && c.handler.status < 300
 }
 
