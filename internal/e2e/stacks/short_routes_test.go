@@ -62,7 +62,7 @@ var shortHandlers = []*shortHandler{
 		func(w http.ResponseWriter, _ *http.Request) { _ = receipt.Execute(w, 7) }},
 	{"redirect", 303, false,
 		func(c *gin.Context) { c.Redirect(303, "/receipt") },
-		func(w http.ResponseWriter, r *http.Request) { http.Redirect(w, r, "/receipt", 303) }},
+		func(w http.ResponseWriter, r *http.Request) { http.Redirect(w, r, "/receipt", http.StatusSeeOther) }},
 	{"empty 200", 200, false,
 		func(c *gin.Context) { c.Status(200) },
 		func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(200) }},
@@ -71,7 +71,7 @@ var shortHandlers = []*shortHandler{
 		func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(204) }},
 	{"error status", 402, true,
 		func(c *gin.Context) { c.AbortWithStatusJSON(402, "declined") },
-		func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "declined", 402) }},
+		func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "declined", http.StatusPaymentRequired) }},
 	{"c.Error", 0, false, func(c *gin.Context) { _ = c.Error(errDeclined) }, nil},
 	{"nothing", 0, false, func(*gin.Context) {}, func(http.ResponseWriter, *http.Request) {}},
 }
