@@ -133,3 +133,11 @@ test("a program for 0.11.0", async (t) => {
     assert.deepEqual([value, requests.length], [409, 1]);
   });
 });
+
+test("a program for 0.12.0", async (t) => {
+  await t.test("a form behind a plain lock does not pay again after its handler has failed", async (t) => {
+    const pay = async (client) => (await client.fetch(`${site}/pay`, post)).status;
+    const { value, requests } = await simulate(t, [json(500, { code: "failed" })], pay, {});
+    assert.deepEqual([value, requests.length], [500, 1]);
+  });
+});

@@ -34,6 +34,7 @@ var releases = []Release{
 	{Version: "0.9.0", Commit: "07b9a86f839b700b6b6573df27d9b2f6fff4c6cd"},
 	{Version: "0.10.0", Commit: "ffe96a8b835423b708e14e9d907b0d0bf79cecbd"},
 	{Version: "0.11.0", Commit: "3085e54677d7e8bfc61af092983876217ee9ecc5"},
+	{Version: "0.12.0", Commit: "b4acec5b16b46498250d18672a701294e3592f3a"},
 }
 
 // Get returns the release with the given version.
