@@ -46,7 +46,7 @@ func TestInterruptedAutosaveIsNotRepeated(t *testing.T) {
 			require.Equal(t, "v1", <-saved)
 			editor.save("v2")
 
-			assert.Equal(t, "200 aborted", editor.result("v1"))
+			assert.Equal(t, "409", editor.result("v1"))
 			assert.Equal(t, "200", editor.result("v2"))
 			require.Len(t, saved, 1)
 			assert.Equal(t, "v2", <-saved)
@@ -55,19 +55,23 @@ func TestInterruptedAutosaveIsNotRepeated(t *testing.T) {
 }
 
 func TestPanicAfterTheWriteIsNotRepeated(t *testing.T) {
-	for _, path := range browserPaths {
-		t.Run(path.name, func(t *testing.T) {
-			var runs atomic.Int32
-			editor := path.open(t, func(c *gin.Context) {
-				runs.Add(1)
-				c.JSON(http.StatusCreated, gin.H{"saved": true})
-				panic("broken")
-			})
+	for name, respond := range map[string]gin.HandlerFunc{
+		"panic":                     func(c *gin.Context) { c.JSON(http.StatusCreated, gin.H{"saved": true}); panic("broken") },
+		"rollback after a redirect": func(c *gin.Context) { c.Redirect(http.StatusSeeOther, "/"); panic(http.ErrAbortHandler) },
+	} {
+		for _, path := range browserPaths {
+			t.Run(name+"/"+path.name, func(t *testing.T) {
+				var runs atomic.Int32
+				editor := path.open(t, func(c *gin.Context) {
+					runs.Add(1)
+					respond(c)
+				})
 
-			editor.save("v1")
-			assert.Equal(t, "201 aborted", editor.result("v1"))
-			assert.EqualValues(t, 1, runs.Load())
-		})
+				editor.save("v1")
+				assert.Equal(t, "500", editor.result("v1"))
+				assert.EqualValues(t, 1, runs.Load())
+			})
+		}
 	}
 }
 

@@ -83,6 +83,7 @@ type shortGuard struct {
 	name     string
 	layers   []newGuard
 	plain    bool // whether the guard leaves gin's writer in place
+	joins    bool // whether a guard has join
 	records  bool // whether a guard has replay
 	webhook  bool
 	keyed    bool // whether a guard recognizes a repeat
@@ -94,19 +95,19 @@ var shortGuards = []*shortGuard{
 	{name: "WithDetach", layers: []newGuard{lockOn("a", middleware.WithDetach(timeout))}},
 	{name: "WithMaxHold", layers: []newGuard{lockOn("a", middleware.WithMaxHold(timeout))}},
 	{name: "WithInterrupt", layers: []newGuard{lockOn("a", middleware.WithInterrupt(timeout))}},
-	{name: "leader", layers: []newGuard{newJoining}},
-	{name: "follower", layers: []newGuard{newJoining}, follower: true},
+	{name: "leader", layers: []newGuard{newJoining}, joins: true},
+	{name: "follower", layers: []newGuard{newJoining}, joins: true, follower: true},
 	{name: "WithUnkeyed", layers: []newGuard{newReplaying}, records: true},
 	{name: "replay", layers: []newGuard{newReplaying}, keyed: true, records: true},
-	{name: "Chat", layers: []newGuard{newChat}, records: true},
+	{name: "Chat", layers: []newGuard{newChat}, joins: true, records: true},
 	{name: "Payments", layers: []newGuard{newPayments}, keyed: true, records: true},
 	{name: "Webhook", layers: []newGuard{newWebhook}, keyed: true, records: true, webhook: true},
 	{name: "two keys", layers: []newGuard{lockOn("a", middleware.WithDetach(timeout)), lockOn("b")}},
 	{name: "one key twice", layers: []newGuard{lockOn("a", middleware.WithDetach(timeout)), lockOn("a", middleware.WithMaxHold(timeout))}},
-	{name: "lock in leader", layers: []newGuard{newJoining, lockOn("b")}},
+	{name: "lock in leader", layers: []newGuard{newJoining, lockOn("b")}, joins: true},
 	{name: "lock in Webhook", layers: []newGuard{newWebhook, lockOn("b")}, keyed: true, records: true, webhook: true},
-	{name: "Webhook in leader", layers: []newGuard{newJoining, newWebhook}, keyed: true, records: true, webhook: true},
-	{name: "follower of Webhook", layers: []newGuard{newJoining, newWebhook}, keyed: true, records: true, webhook: true, follower: true},
+	{name: "Webhook in leader", layers: []newGuard{newJoining, newWebhook}, joins: true, keyed: true, records: true, webhook: true},
+	{name: "follower of Webhook", layers: []newGuard{newJoining, newWebhook}, joins: true, keyed: true, records: true, webhook: true, follower: true},
 	{name: "Webhook on the fallback", layers: []newGuard{newWebhookInOutage}, keyed: true, records: true, webhook: true},
 }
 

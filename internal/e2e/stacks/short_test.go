@@ -10,16 +10,22 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/gin-gonic/gin"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/tidwall/gjson"
 
+	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
 var ignoreEvents = middleware.WithObserver(func(context.Context, lock.Event) {})
@@ -32,14 +38,22 @@ const (
 	returns      shortEnding = "normal"
 	stoppedFirst shortEnding = "stopped before the write"
 	stoppedAfter shortEnding = "stopped after the write"
+	interrupted  shortEnding = "interrupted before the write"
 	panicsAfter  shortEnding = "panic after the write"
+	abortsAfter  shortEnding = "ErrAbortHandler after the write"
 )
+
+var shortEndings = []shortEnding{returns, stoppedFirst, stoppedAfter, interrupted, panicsAfter, abortsAfter}
 
 type shortCase struct {
 	stack   *shortStack
 	handler *shortHandler
 	ending  shortEnding
 	guard   *shortGuard
+}
+
+func (c shortCase) isStopped() bool {
+	return c.ending == stoppedFirst || c.ending == stoppedAfter || c.ending == interrupted
 }
 
 // A shortResult is what a browser has received and caused.
@@ -51,8 +65,10 @@ type shortResult struct {
 	Runs    int32
 }
 
-func (r shortResult) isDenial() bool {
-	return !r.Aborted && r.Status == http.StatusServiceUnavailable && gjson.Get(r.Body, "error.code").Str == "lost"
+var denialStatuses = map[middleware.Reason]int{middleware.Lost: 503, middleware.Interrupted: 409, middleware.Failed: 500}
+
+func (r shortResult) isDenial(reason middleware.Reason) bool {
+	return !r.Aborted && r.Status == denialStatuses[reason] && gjson.Get(r.Body, "error.code").Str == string(reason)
 }
 
 // TestShortResponses compares each guarded route with the same route without a guard. It is serial,
@@ -64,7 +80,7 @@ func TestShortResponses(t *testing.T) {
 			if handler.http == nil && !stack.isGin() {
 				continue
 			}
-			for _, ending := range []shortEnding{returns, stoppedFirst, stoppedAfter, panicsAfter} {
+			for _, ending := range shortEndings {
 				t.Run(fmt.Sprintf("%s/%s/%s", stack.name, handler.name, ending), func(t *testing.T) {
 					site.compareGuards(t, shortCase{stack, handler, ending, new(shortGuard)})
 				})
@@ -91,7 +107,7 @@ const (
 	repeated     deviation = "the handler ran more often"
 	changed      deviation = "the status or the body has changed"
 	otherHeaders deviation = "the headers have changed"
-	falseSuccess deviation = "the handler has not written this 2xx"
+	falseSuccess deviation = "the client sees a success that did not happen"
 	wrongEnding  deviation = "the response has the wrong ending"
 )
 
@@ -111,7 +127,8 @@ func (c shortCase) deviations(got, unguarded shortResult) (found []deviation) {
 		return found
 	}
 
-	if got.Status/100 == 2 && got.Status != c.handler.status {
+	showsSuccess := got.Status >= 200 && got.Status < 400
+	if showsSuccess && (got.Aborted || c.ending == abortsAfter || got.Status != c.handler.status) {
 		found = append(found, falseSuccess)
 	}
 	if got.Runs == 1 && !c.endsCorrectly(got, same) {
@@ -124,28 +141,41 @@ func (c shortCase) deviations(got, unguarded shortResult) (found []deviation) {
 // the route without a guard has that response too.
 func (c shortCase) endsCorrectly(got shortResult, same bool) bool {
 	h := c.handler
-	late := c.ending == stoppedFirst
+	late := c.ending == stoppedFirst || c.ending == interrupted
 	compressed := c.stack.compressesInside() && !c.guard.records
 	onlyNoted := c.stack.isGin() && !h.hasBody && !compressed // gin writes a status with the body.
-	written := h.status != 0 && !onlyNoted
+	emptyGzip := c.stack == httpInnerGzip && compressed && h.isEmptyOK() && c.isStopped()
+	written := (h.status != 0 && !onlyNoted) || emptyGzip
+	headerIsWhole := h.status == http.StatusNoContent
+
+	// The denial for a handler that has written nothing, and the one that replaces a response.
+	usual, replacement := middleware.Lost, middleware.Failed
+	if c.ending == interrupted {
+		usual = middleware.Interrupted
+	}
+	if c.ending == interrupted && !c.guard.follower {
+		replacement = middleware.Interrupted
+	}
 
 	switch {
-	case c.guard.keyed: // An abort sends no header, so that the client repeats.
+	case c.guard.keyed && !c.guard.follower: // An abort sends no byte, so that the client repeats.
 		return !got.Aborted || got.Status == 0
-	case late && ((h == writesJSON && !compressed) || h.status == http.StatusNoContent): // a whole response
+	case c.guard.keyed:
+		return !got.Aborted
+	case c.ending == abortsAfter:
+		return got.isDenial(middleware.Failed)
+	case c.ending == stoppedFirst && ((h == writesJSON && !compressed) || headerIsWhole):
 		return same
-	case late && (h.status >= 400 || h.isEmptyOK()):
-		return got.isDenial()
-	case !written && c.ending == panicsAfter:
-		return same || (c.guard.follower && got.Status == http.StatusInternalServerError)
+	case late && (h.status >= 400 || (h.isEmptyOK() && !emptyGzip)):
+		return got.isDenial(usual)
+	case c.ending == panicsAfter && (!written || headerIsWhole): // The panic is left to outer middleware.
+		return same || (c.guard.joins && got.isDenial(middleware.Failed))
 	case !written:
-		return got.isDenial()
-	case h.status == http.StatusNoContent: // The header is the whole response.
-		return got.Status == h.status || (c.ending == panicsAfter && got.Status == http.StatusInternalServerError)
-	case c.stack.buffers:
-		return got.Aborted && (got.Status == h.status || got.Status == http.StatusInternalServerError)
+		return got.isDenial(usual)
+	case headerIsWhole:
+		return same
 	}
-	return got.Aborted && got.Status == h.status
+	return got.isDenial(replacement)
 }
 
 // A difference is a deviation that some cases may have.
@@ -159,8 +189,6 @@ var acceptedDifferences = []difference{
 	{repeated, func(c shortCase) bool { return c.guard.webhook && c.ending != returns }},
 	// A follower runs the handler itself if its leader leaves the response to gin's outer middleware.
 	{repeated, func(c shortCase) bool { return c.guard.follower && c.stack.isGin() && c.handler.status == 0 }},
-	// An abort must not show a 200 without content, if that can be the default of inner middleware.
-	{repeated, mayBeDefaultOK},
 	// The guard cannot reach the connection, and warns.
 	{repeated, func(c shortCase) bool { return c.stack == hidesConnection && c.ending != returns }},
 	{wrongEnding, func(c shortCase) bool { return c.stack == hidesConnection && c.ending == panicsAfter }},
@@ -176,23 +204,14 @@ var acceptedDifferences = []difference{
 	}},
 	// gin-contrib/timeout 1.1.0 keeps the handler's status for the denial. It also hides the denial from
 	// error middleware, which adds a second body.
-	{wrongEnding, func(c shortCase) bool { return c.stack == ginTimeout && c.ending != panicsAfter && !c.handler.hasBody }},
+	{wrongEnding, func(c shortCase) bool { return c.stack == ginTimeout && c.isStopped() && !c.handler.hasBody }},
 	// Behind a buffer, gin's writer reports no body. See "Rare cases" in docs/reference/routers.md.
-	{wrongEnding, func(c shortCase) bool {
-		return c.guard.plain && c.stack.isGin() && c.stack.buffers && c.handler.hasBody
-	}},
+	{wrongEnding, bufferHidesBody},
+	{falseSuccess, func(c shortCase) bool { return bufferHidesBody(c) && c.stack == ginTimeout && c.isStopped() }},
 }
 
-func mayBeDefaultOK(c shortCase) bool {
-	switch {
-	case c.ending == returns:
-		return false
-	case c.stack.isGin():
-		return c.handler.isEmptyOK() && c.stack == ginInnerGzip && c.ending == panicsAfter
-	case c.stack == httpInnerGzip: // After a panic, the content stays in this compressor.
-		return c.handler.isEmptyOK() || (c.handler.status == http.StatusOK && c.ending == panicsAfter)
-	}
-	return c.handler.isEmptyOK() && (c.ending == panicsAfter || (c.ending == stoppedAfter && c.guard.follower))
+func bufferHidesBody(c shortCase) bool {
+	return c.guard.plain && c.stack.isGin() && c.stack.buffers && c.handler.hasBody
 }
 
 func gzipHidesPanic(c shortCase) bool {
@@ -238,7 +257,7 @@ func (site *shortSite) run(t *testing.T, c shortCase) shortResult {
 			close(leading)
 			awaitFollower(t)
 		}
-		c.end(write, func() { locks.lose(r.Context()) })
+		c.end(write, func(cause error) { locks.stop(r.Context(), cause) })
 	})))
 
 	var leader sync.WaitGroup
@@ -260,17 +279,23 @@ func (site *shortSite) run(t *testing.T, c shortCase) shortResult {
 }
 
 // end calls write, and causes the ending of c.
-func (c shortCase) end(write, stop func()) {
-	if c.ending == stoppedFirst {
-		stop()
+func (c shortCase) end(write func(), stop func(cause error)) {
+	switch c.ending {
+	case stoppedFirst:
+		stop(lock.ErrExpired)
+	case interrupted:
+		stop(lock.ErrInterrupted)
 	}
+
 	write()
 
 	switch c.ending {
 	case stoppedAfter:
-		stop()
+		stop(lock.ErrExpired)
 	case panicsAfter:
 		panic("broken")
+	case abortsAfter:
+		panic(http.ErrAbortHandler)
 	}
 }
 
@@ -288,10 +313,10 @@ func (l *latestLease) Acquire(ctx context.Context, key string, o lock.Options) (
 	return lease, err
 }
 
-// lose ends that lease, if there is one, and waits until the handler is cancelled.
-func (l *latestLease) lose(handler context.Context) {
+// stop ends that lease, if there is one, and waits until the handler is cancelled.
+func (l *latestLease) stop(handler context.Context, cause error) {
 	if lease, ok := l.latest.Load().(lock.Lease); ok {
-		guardtest.Lose(lease.Context(), lock.ErrExpired)
+		guardtest.Lose(lease.Context(), cause)
 		<-handler.Done()
 	}
 }
@@ -319,4 +344,32 @@ func awaitFollower(t *testing.T) {
 	assert.Eventually(t, func() bool {
 		return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("join.(*viewer).follow("))
 	}, timeout, time.Millisecond)
+}
+
+func TestInnerAbortDoesNotReachTheNextRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		outer := ginlock.New(locks, keyfuncs.Const("a"), middleware.WithJoin(join.New(nil)), middleware.WithMaxHold(time.Second), ignoreEvents)
+		inner := ginlock.New(locks, keyfuncs.Const("b"), ignoreEvents)
+
+		router := gin.New()
+		router.Use(ginGzip, ginRecovery)
+		router.POST("/", outer, inner, func(c *gin.Context) {
+			<-c.Request.Context().Done()
+			c.Data(http.StatusNotFound, "text/plain", []byte("not found"))
+		})
+		router.POST("/next", func(c *gin.Context) {
+			time.Sleep(2 * time.Second)
+			c.String(http.StatusOK, "next")
+		})
+		srv := sitetest.Serve(t, router, false)
+
+		stopped := sitetest.Post(srv.Client(), srv.URL)
+		require.NoError(t, stopped.Err)
+		assert.GreaterOrEqual(t, stopped.StatusCode, http.StatusBadRequest)
+
+		next := sitetest.Post(srv.Client(), srv.URL+"/next")
+		assert.NoError(t, next.Err)
+		assert.Equal(t, "next", next.Text)
+	})
 }
