@@ -34,7 +34,12 @@ func TestQuietAbortsBreaksTheResponseWithoutAPanic(t *testing.T) {
 						panic(http.ErrAbortHandler)
 					}, func(*gin.Context) { t.Error("a later handler ran") })
 
-					assert.Error(t, send(t, sitetest.Serve(t, router, protocol.http2), http.MethodPost).Err)
+					got := send(t, sitetest.Serve(t, router, protocol.http2), http.MethodPost)
+					if name == "guard" && text == "" && !protocol.http2 {
+						requireFailed(t, got)
+					} else {
+						assert.Error(t, got.Err)
+					}
 					assert.Nil(t, receive(t, panics, "the end of the request"))
 				})
 			}

@@ -150,3 +150,11 @@ func requireRoles(t *testing.T, answers []sitetest.Answer) {
 		require.Equal(t, want, role(a), i)
 	}
 }
+
+// requireFailed checks that the denial failed has replaced an aborted response.
+func requireFailed(t *testing.T, got sitetest.Answer) {
+	t.Helper()
+	require.NoError(t, got.Err)
+	require.Equal(t, http.StatusInternalServerError, got.StatusCode)
+	require.Contains(t, got.Text, `"reason":"failed"`)
+}

@@ -96,18 +96,19 @@ func TestStopBeforeTheFirstWriteSendsADenial(t *testing.T) {
 // Every client must see an error, even if gin.Recovery recovers from http.ErrAbortHandler.
 func TestLeaseLossAbortsAPartialResponse(t *testing.T) {
 	tests := []struct {
-		name string
-		h    gin.HandlerFunc
+		name  string
+		begun bool // whether bytes have left the server
+		h     gin.HandlerFunc
 	}{
-		{"chunked", func(c *gin.Context) { c.SSEvent("", "half"); c.Writer.Flush() }},
-		{"chunked, longer than the buffers", func(c *gin.Context) { c.String(http.StatusOK, strings.Repeat("half", 1<<14)) }},
-		{"still in the buffer", func(c *gin.Context) { c.String(http.StatusOK, "half") }},
-		{"status only", func(c *gin.Context) { c.AbortWithStatus(http.StatusAccepted) }},
-		{"less than the Content-Length", func(c *gin.Context) {
+		{"chunked", true, func(c *gin.Context) { c.SSEvent("", "half"); c.Writer.Flush() }},
+		{"chunked, longer than the buffers", true, func(c *gin.Context) { c.String(http.StatusOK, strings.Repeat("half", 1<<14)) }},
+		{"still in the buffer", false, func(c *gin.Context) { c.String(http.StatusOK, "half") }},
+		{"status only", false, func(c *gin.Context) { c.AbortWithStatus(http.StatusAccepted) }},
+		{"less than the Content-Length", false, func(c *gin.Context) {
 			c.Header("Content-Length", "10")
 			c.String(http.StatusOK, "half")
 		}},
-		{"less than the Content-Length, flushed", func(c *gin.Context) {
+		{"less than the Content-Length, flushed", true, func(c *gin.Context) {
 			c.Header("Content-Length", "10")
 			c.String(http.StatusOK, "half")
 			c.Writer.Flush()
@@ -120,7 +121,11 @@ func TestLeaseLossAbortsAPartialResponse(t *testing.T) {
 				t.Run(fmt.Sprintf("%s/%s/%+v", tt.name, p.name, mode), func(t *testing.T) {
 					answers, locks := loseLease(t, p.http2, mode.shared, mode.recovery, lock.ErrExpired, tt.h)
 					for i, a := range answers {
-						require.Error(t, a.Err, i)
+						if tt.begun || p.http2 {
+							require.Error(t, a.Err, i)
+						} else {
+							requireFailed(t, a)
+						}
 					}
 					if !mode.shared { // With WithJoin, a client can see the abort before the key is released.
 						requireFree(t, locks)

@@ -1,6 +1,7 @@
 package middleware
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -36,10 +37,18 @@ func hijacked(w http.ResponseWriter, p respwriter.Progress) bool {
 
 // A handlerPanic describes a handler that has not returned.
 type handlerPanic struct {
-	mustAbort bool // whether endAfterPanic must break the connection
-	// Cause of the handler's context, if the handler reacted with http.ErrAbortHandler, as
-	// httputil.ReverseProxy does. Metrics do not count that as a panic.
-	cancelled error
+	mustAbort  bool  // whether the guard must break the connection
+	deliberate bool  // whether the value of the panic is http.ErrAbortHandler
+	cause      error // cause of the handler's context, or nil
+}
+
+// cancelled returns the cause to which the handler reacted with http.ErrAbortHandler, as
+// httputil.ReverseProxy does, or nil. Metrics do not count that as a panic.
+func (p handlerPanic) cancelled() error {
+	if !p.deliberate {
+		return nil
+	}
+	return p.cause
 }
 
 // handlerDidNotReturn reports whether the handler panicked or called runtime.Goexit.
@@ -53,33 +62,33 @@ func (req *request) handlerDidNotReturn() bool {
 
 // notePanic records a panic of the handler in req.panicked, and lets the panic continue. It must be
 // deferred. ctx and w belong to the handler.
-func (req *request) notePanic(ctx context.Context, w http.ResponseWriter, sent respwriter.Progress, encoding []string) {
+func (req *request) notePanic(ctx context.Context, w http.ResponseWriter, sent respwriter.Progress) {
 	if !req.handlerDidNotReturn() {
 		return
 	}
 
-	if !req.scope.has(innerAborted) { // otherwise the inner guard has checked the status
-		req.mayFakeSuccess = mayBeDefaultOK(w, sent, encoding)
+	p := recover() // nil after runtime.Goexit
+	req.panicked.deliberate = p == http.ErrAbortHandler
+	req.panicked.cause = context.Cause(ctx)
+	req.panicked.mustAbort = req.panicNeedsAbort(w, sent)
+	if p != nil {
+		panic(p)
 	}
+}
 
+// panicNeedsAbort reports whether the guard must abort the response after a panic. Otherwise outer
+// middleware that recovers ends the response, as it does without a guard.
+func (req *request) panicNeedsAbort(w http.ResponseWriter, sent respwriter.Progress) bool {
 	own, _ := sent.(*respwriter.Writer)
 	switch {
 	case own != nil && own.HoldsOK(): // Outer recovery could end the response with a default 200.
-		req.panicked.mustAbort = true
-	case !inShared(req.ctx): // otherwise see abortShared
-		req.panicked.mustAbort = mayBeTruncated(w, req.r, sent)
+		return true
+	case !sent.Written(): // After http.ErrAbortHandler, gin.Recovery sends its default 200.
+		return req.panicked.deliberate && req.ownsResponse()
+	case req.panicked.deliberate: // Even a whole response is wrong after a rollback.
+		return !hijacked(w, sent)
 	}
-
-	// The value of the panic matters only if the handler was cancelled.
-	if ctx.Err() == nil {
-		return
-	}
-	if p := recover(); p != nil {
-		if p == http.ErrAbortHandler {
-			req.panicked.cancelled = context.Cause(ctx)
-		}
-		panic(p)
-	}
+	return mayBeTruncated(w, req.r, sent)
 }
 
 // endAfterPanic replaces respond after a panic. It must run after the key has been released.
@@ -91,10 +100,10 @@ func (req *request) endAfterPanic() {
 		return
 	}
 
-	if req.panicked.mustAbort {
-		defer req.breakConnection() // even if the observer panics
+	if req.panicked.mustAbort && req.run == nil { // otherwise see abortShared
+		defer req.breakConnection(req.panicked.cause) // even if the observer panics
 	}
-	cause := req.panicked.cancelled
+	cause := req.panicked.cancelled()
 	if reason := reasonFor(cause); reason != "" {
 		req.observe(req.r.Context(), lock.Denied{Key: req.key, Reason: string(reason), Wait: req.elapsed(), Err: cause})
 	}
@@ -115,49 +124,45 @@ func (req *request) outerResponds() bool {
 }
 
 // abort ends a partial response so that the client sees an error. It does not return.
-func (req *request) abort() {
-	req.breakConnection()
+func (req *request) abort(cause error) {
+	req.breakConnection(cause)
 	panic(http.ErrAbortHandler)
 }
 
 // breakConnection prevents outer middleware that recovers from a panic, as gin's does, from
-// ending a partial response normally. Inside a shared response, only abortShared can send the header,
-// so breakConnection then leaves the abort to it.
-func (req *request) breakConnection() {
-	sendsHeader := req.mustPreventRepeat()
-	shared := sharedScope(req.r.Context()) // If it exists, its Sharer can still be writing.
-	if shared != nil && sendsHeader {
-		shared.flags.Or(innerAborted)
-		respwriter.FailWritesSoon(req.client) // A stalled client must not block the Sharer.
+// ending a partial response normally. cause is the reason why the handler was stopped, or nil.
+func (req *request) breakConnection(cause error) {
+	cause = cmp.Or(req.scope.abortedByInner(), cause, ErrRunFailed)
+	if shared := sharedScope(req.r.Context()); shared != nil {
+		req.leaveAbortTo(shared, cause)
 		return
 	}
-	if sendsHeader {
-		respwriter.SendHeader(req.client, req.r)
-	}
 
-	var reached bool
-	if shared != nil {
-		reached = respwriter.FailWrites(req.client)
-	} else {
-		reached = respwriter.Abort(req.client, req.r)
+	if replaced := req.replaceUnsent(cause); replaced {
+		return
 	}
-	if !reached {
+	if reached := respwriter.Abort(req.client, req.r); !reached {
 		req.guard.warnUnreachable(req.r)
 	}
+}
+
+// leaveAbortTo makes the outer guard that shares the response call abortShared. Its Sharer can still
+// be writing. If that write failed now, net/http could close the connection without a byte.
+func (req *request) leaveAbortTo(shared *scope, cause error) {
+	if reached := respwriter.FailWritesSoon(req.client); !reached {
+		req.guard.warnUnreachable(req.r)
+		return
+	}
+	shared.innerAbort.Store(&cause)
 }
 
 // abortShared aborts a shared response after a panic or for an inner guard. It must run after the
 // Sharer has stopped writing to the client.
 func (req *request) abortShared(sent *respwriter.Writer, panicked bool) {
 	panickedInResponse := panicked && sent.Written() && !sent.Hijacked()
-	if !panickedInResponse && !req.scope.has(innerAborted) {
-		return
+	if panickedInResponse || req.panicked.mustAbort || req.scope.abortedByInner() != nil {
+		req.breakConnection(req.panicked.cause)
 	}
-
-	if !panicked { // Middleware between the guards has recovered, and may have completed the response.
-		req.mayFakeSuccess = true
-	}
-	req.breakConnection()
 }
 
 // abortUnsent ends a response that the client has not received completely. If the handler ran, a
@@ -176,7 +181,7 @@ func (req *request) abortUnsent(ran bool) {
 	// After a disconnect or its timeout, http.TimeoutHandler sends its own response and fails the writes.
 	answeredByOuter := ran && ctx.Err() != nil && respwriter.InTimeoutHandler(req.client)
 	if !answeredByOuter {
-		req.abort()
+		req.abort(cmp.Or(context.Cause(ctx), ErrBrokenOff))
 	}
 }
 

@@ -1,7 +1,6 @@
 package middleware
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/json"
 	"maps"
@@ -10,10 +9,11 @@ import (
 	"time"
 
 	"github.com/reqlock/reqlock/internal/modelapi"
+	"github.com/reqlock/reqlock/internal/response/respwriter"
 )
 
 // A Denial describes the response to a rejected request, or to a request whose handler was
-// stopped before it wrote anything.
+// stopped or has failed before any byte of its response was sent.
 type Denial struct {
 	Reason Reason
 	Status int // the HTTP status for Reason
@@ -89,7 +89,7 @@ const (
 	Busy         Reason = "busy"           // 429: the key was not free within WithWait
 	QueueFull    Reason = "queue_full"     // 429: too many requests are waiting for the key
 	KeyFailed    Reason = "key_failed"     // 500: the key function failed
-	Failed       Reason = "failed"         // 500: the request joined another one, whose handler panicked
+	Failed       Reason = "failed"         // 500: the response was aborted before it was sent, or the handler of a shared response panicked
 	Lost         Reason = "lost"           // 503: the lease was lost while the handler ran
 	Unavailable  Reason = "unavailable"    // 503: a store is unavailable, or the memory for bodies or responses is full
 	MaxHold      Reason = "max_hold"       // 504: the handler ran longer than WithMaxHold
@@ -138,7 +138,7 @@ var reasons = map[Reason]struct {
 	Busy:              {http.StatusTooManyRequests, "another request with the same key is still being served"},
 	QueueFull:         {http.StatusTooManyRequests, "too many requests with the same key are waiting"},
 	KeyFailed:         {http.StatusInternalServerError, "the key of the request could not be determined"},
-	Failed:            {http.StatusInternalServerError, "an identical request failed while this one was waiting for its response"},
+	Failed:            {http.StatusInternalServerError, "the request failed; check whether it took effect before you retry"},
 	Lost:              {http.StatusServiceUnavailable, "the request was stopped because its lock was lost"},
 	Unavailable:       {http.StatusServiceUnavailable, "the lock service is unavailable"},
 	MaxHold:           {http.StatusGatewayTimeout, "the request exceeded its time limit"},
@@ -186,6 +186,10 @@ func (r Reason) final() bool {
 //     [InsufficientQuota]: X-Should-Retry: false, which OpenAI's SDKs obey.
 //   - After a quota has charged one model call and rejected another: X-Should-Retry: false.
 //   - With [RateLimited] or InsufficientQuota: the headers of package quota.
+//
+// A denial with the reason Interrupted or [Failed] can replace an aborted response. That denial
+// bypasses outer middleware, keeps only the earlier headers of CORS, and has X-Should-Retry: false.
+// The handler may have done its work, so do not write a status that invites a retry.
 type DenyFunc func(http.ResponseWriter, *http.Request, Denial)
 
 // ProblemJSON is the default [DenyFunc]. It writes RFC 9457 problem details with two
@@ -273,21 +277,11 @@ func (g *Guard) writeErrorEvent(w http.ResponseWriter, r *http.Request, f modela
 		return
 	}
 
-	denial := &bufferedResponse{header: make(http.Header)}
+	denial := respwriter.NewBuffer(d.Status)
 	g.deny(denial, r, d)
 
-	failure := modelapi.Failure{Status: d.Status, Reason: string(d.Reason), Message: d.Detail, Body: denial.body.Bytes()}
+	failure := modelapi.Failure{Status: d.Status, Reason: string(d.Reason), Message: d.Detail, Body: denial.Body.Bytes()}
 	if _, err := w.Write(modelapi.ErrorEvent(f.API, failure)); err == nil {
 		_ = http.NewResponseController(w).Flush()
 	}
 }
-
-// A bufferedResponse keeps a response in memory.
-type bufferedResponse struct {
-	header http.Header
-	body   bytes.Buffer
-}
-
-func (b *bufferedResponse) Header() http.Header         { return b.header }
-func (b *bufferedResponse) WriteHeader(int)             {}
-func (b *bufferedResponse) Write(p []byte) (int, error) { return b.body.Write(p) }

@@ -339,8 +339,11 @@ func TestDetachAbortsTheResponseAfterAFailedWrite(t *testing.T) {
 		"resume":     {middleware.WithResume(resume.New(nil), user)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			route := detaching(memlock.New(), opts...)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			route := detaching(memlock.New(), opts...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				w.Header().Set("Cache-Control", "private") // The response bypasses the Sharer.
+				if r.URL.Path == "/flushed" {
+					flush(w)
+				}
 				_, err := io.WriteString(w, "paid")
 				assert.NoError(t, err)
 			}))
@@ -348,7 +351,8 @@ func TestDetachAbortsTheResponseAfterAFailedWrite(t *testing.T) {
 				route.ServeHTTP(refusingWriter{w}, r)
 			})))
 
-			assert.Error(t, fetch(srv).Err)
+			requireDenial(t, fetch(srv), http.StatusInternalServerError, middleware.Failed)
+			assert.ErrorIs(t, fetch(srv, sitetest.Path("/flushed")).Err, io.ErrUnexpectedEOF)
 		})
 	}
 }

@@ -52,11 +52,13 @@
 //
 // A rejected request gets a [Denial], and so does a request whose handler was stopped
 // before it wrote anything. If a stopped handler has written part of a response, the
-// guard aborts the response so that the client sees an error. On HTTP/1, the header normally
-// precedes the abort, so that browsers do not repeat the request. The guard does not abort
-// a response that has reached its Content-Length, has no body, or was hijacked. It also
-// delivers a complete JSON object or array that the handler began after the cancellation,
-// with a 2xx status and without a flush, unless the cause was a Stop or an interrupt.
+// guard aborts the response so that the client sees an error. On HTTP/1, a denial normally replaces
+// a response of which no byte has left the server, so that browsers do not repeat the request.
+//
+// Unless the handler panics with [http.ErrAbortHandler], the guard does not abort a response that
+// has reached its Content-Length or has no body. It also delivers a complete JSON object or array
+// that the handler began after the cancellation, with a 2xx status and without a flush, unless the
+// cause was a Stop or an interrupt. It never aborts a hijacked connection.
 //
 // # Placement
 //
@@ -101,8 +103,8 @@
 // # Limits
 //
 // The guard cannot force a handler to stop. A handler that ignores its context keeps the key
-// until it returns. On an HTTP/1.0 connection that cannot be hijacked, an aborted response
-// without a Content-Length looks complete.
+// until it returns. On an HTTP/1.0 connection that cannot be hijacked, a response without a
+// Content-Length looks complete if it is aborted after it has begun.
 //
 // A lease can be lost while the handler runs. To reject the writes of such a handler, either
 // check the fence in your database (see package lock), or use pglock and call replay.Save in

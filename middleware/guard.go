@@ -31,8 +31,7 @@ type Guard struct {
 	problems  degrade.Reporter
 	outages   outage.Tracker
 
-	serverChecked  atomic.Bool // whether checkServer has seen a request
-	sharesWebhooks atomic.Bool // whether a leader has reached a webhook's guard, which followers never do
+	serverChecked atomic.Bool // whether checkServer has seen a request
 }
 
 // NewGuard returns a Guard that derives a key from each request and locks it in locks. Guards

@@ -30,7 +30,7 @@ func (req *request) runHandler() outcome {
 		previous := own.DiscardLateError(ctx)
 		defer own.DiscardLateError(previous)
 	}
-	defer req.notePanic(ctx, w, sent, encoding) // must run before DiscardLateError resets the writer
+	defer req.notePanic(ctx, w, sent) // must run before DiscardLateError resets the writer
 	defer req.reportRejectionInStream(ctx, w)
 
 	req.next.ServeHTTP(w, r)
@@ -87,9 +87,6 @@ func (req *request) endAfterRejectedCall(ctx context.Context, w http.ResponseWri
 func (req *request) endAfterReturn(w http.ResponseWriter, sent respwriter.Progress, encoding []string) outcome {
 	reason := reasonFor(req.cause)
 	stoppedByGuard := reason != "" // by a lost lease, an interrupt or WithMaxHold
-	if stoppedByGuard && lateSuccess(req.next, sent) != nil {
-		req.mayFakeSuccess = mayBeDefaultOK(w, sent, encoding)
-	}
 
 	// A cancelled handler can still have finished its response. After any other cause than the
 	// guard's, such as a disconnect, that matters only to retries and followers.

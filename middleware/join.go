@@ -164,16 +164,11 @@ func (req *request) join() outcome {
 // share calls the Sharer with the writer of a Tap, and aborts the response if the handler has panicked.
 func (req *request) share(w http.ResponseWriter, r *http.Request, call Call) (led bool, err error) {
 	w, sent := respwriter.Monitor(w)
-	outerEncoding := w.Header()["Content-Encoding"]
 	panicked := true
 	defer func() { req.abortShared(sent, panicked) }()
 
 	led, err = req.guard.sharer.Share(w, r, call)
 	panicked = false
-
-	if !led && errors.Is(err, ErrBrokenOff) {
-		req.mayFakeSuccess = mayBeDefaultOK(w, sent, outerEncoding) || req.guard.sharesWebhooks.Load()
-	}
 	return led, err
 }
 
@@ -291,6 +286,8 @@ func (req *request) closeAtFinalEvent() {
 // leadError converts the leader's outcome to the error that the Sharer passes to followers.
 func (req *request) leadError(ctx context.Context, out outcome) error {
 	switch {
+	case req.scope.abortedByInner() != nil: // Middleware between the guards has recovered from the abort.
+		return ErrBrokenOff
 	case out.denial == nil && out.ran && unanswered(req.next):
 		return ErrNotShared
 	case out.denial == nil:

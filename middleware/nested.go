@@ -31,17 +31,25 @@ type scope struct {
 	// Inner guards can set these fields, possibly from other goroutines.
 	flags         atomic.Uint32                  // union of the constants below
 	pendingRecord atomic.Pointer[pending.Signal] // write that must precede the release, or nil
+	innerAbort    atomic.Pointer[error]          // cause of an abort that an inner guard has left to this one, or nil
 }
 
 const (
 	innerRan      = 1 << iota // An inner guard has run its handler.
 	innerAnswered             // An inner guard has responded without its handler.
-	innerAborted              // An inner guard has left the abort of a shared response to this guard.
 	anyKeyed                  // A guard has an Idempotency-Key or an event ID. Only the outermost scope has this flag.
 )
 
 // has reports whether a flag is set. s may be nil.
 func (s *scope) has(flag uint32) bool { return s != nil && s.flags.Load()&flag != 0 }
+
+// abortedByInner returns the cause in s.innerAbort, or nil. s may be nil.
+func (s *scope) abortedByInner() error {
+	if s == nil || s.innerAbort.Load() == nil {
+		return nil
+	}
+	return *s.innerAbort.Load()
+}
 
 // newScope returns the context that describes this guard to its features and to inner guards.
 func (req *request) newScope() *scope {
@@ -211,10 +219,8 @@ func (g *Guard) mayLog(ctx context.Context) bool {
 	return g.resumer != nil && findScope(ctx, func(s *scope) bool { return s.guard.resumer != nil }) == nil
 }
 
-// inShared reports whether a Sharer delivers the response that is written under ctx.
-func inShared(ctx context.Context) bool { return sharedScope(ctx) != nil }
-
-// sharedScope returns the scope of the guard with that Sharer, or nil.
+// sharedScope returns the scope of the guard whose Sharer delivers the response that is written
+// under ctx, or nil.
 func sharedScope(ctx context.Context) *scope {
 	return findScope(ctx, func(s *scope) bool { return s.shared })
 }

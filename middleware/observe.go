@@ -82,7 +82,7 @@ func (req *request) noteResult(out *outcome) {
 		return
 	}
 
-	if cause := req.panicked.cancelled; cause != nil {
+	if cause := req.panicked.cancelled(); cause != nil {
 		d.Served = reasonFor(cause) == "" // If the guard has stopped the handler, a denial follows.
 		return
 	}

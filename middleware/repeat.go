@@ -2,26 +2,43 @@ package middleware
 
 // If a reused HTTP/1 connection closes before the first byte of a response, browsers and proxies take
 // the connection for a stale one, and repeat the request. A short response is still in a buffer when
-// the guard aborts it. So the guard sends the header first, and the client gets a status and a read error.
+// the guard aborts it, and a flush would show a success that may not have happened. So the guard
+// replaces that response with a denial.
 
 import (
 	"cmp"
 	"context"
+	"errors"
 	"net/http"
 
 	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// mustPreventRepeat reports whether the header must precede an abort.
-func (req *request) mustPreventRepeat() bool {
-	// After any other cancellation, the client has left, or timeout middleware can be writing to it.
+// ownsResponse reports whether the request's context is alive, or was cancelled by an outer guard. After
+// any other cancellation, the client has left, or timeout middleware can be writing to it.
+func (req *request) ownsResponse() bool {
 	cause := context.Cause(req.r.Context())
-	ownsResponse := cause == nil || reasonFor(cause) != ""
-	if req.r.ProtoMajor != 1 || !ownsResponse || respwriter.HidesConnection(req.client) {
+	return cause == nil || reasonFor(cause) != ""
+}
+
+// replaceUnsent sends a denial instead of a response of which no byte has left the server, and reports
+// whether it did. The handler may have done its work, so the denial must not invite a retry, as 503 does.
+func (req *request) replaceUnsent(cause error) bool {
+	if !req.ownsResponse() || req.recognizesRepeat() {
 		return false
 	}
 
-	return !req.recognizesRepeat() && !req.mayFakeSuccess
+	d := newDenial(Failed, 0, cause)
+	if errors.Is(cause, lock.ErrInterrupted) { // Some clients repeat a PUT after 500, and undo the newer request.
+		d = newDenial(Interrupted, 0, cause)
+	}
+	d.Header = http.Header{"X-Should-Retry": {"false"}}
+
+	return respwriter.ReplaceUnsent(req.client, req.r, d.Status, func(w http.ResponseWriter) {
+		d.setHeaders(w.Header())
+		req.guard.deny(w, req.view(req.r.Context()), d)
+	})
 }
 
 // recognizesRepeat reports whether any guard of the request identifies it by an Idempotency-Key or an
@@ -37,24 +54,6 @@ func (req *request) noteKeyed() {
 		return
 	}
 
-	ctx := req.r.Context()
-	outermost := cmp.Or(outermostScope(ctx), req.scope)
+	outermost := cmp.Or(outermostScope(req.r.Context()), req.scope)
 	outermost.flags.Or(anyKeyed)
-
-	isWebhook := req.guard.preset.PerKey
-	if shared := sharedScope(ctx); shared != nil && isWebhook {
-		shared.guard.sharesWebhooks.Store(true)
-	}
-}
-
-// maxEmptyEncoding is the size of a gzip stream without content. Other encodings need fewer bytes.
-const maxEmptyEncoding = 23
-
-// mayBeDefaultOK reports whether the response is a 200 without content. Inner routers, buffers and
-// compressors write such a response for a handler that wrote nothing, even during a panic. An abort must
-// not show it. outerEncoding is the Content-Encoding from before the handler ran.
-func mayBeDefaultOK(w http.ResponseWriter, sent respwriter.Progress, outerEncoding []string) bool {
-	encodedInside := outerEncoding == nil && respwriter.Encoded(w, sent)
-	mayBeEmpty := sent.Size() == 0 || (encodedInside && sent.Size() <= maxEmptyEncoding)
-	return sent.Status() == http.StatusOK && mayBeEmpty
 }

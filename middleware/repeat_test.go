@@ -1,10 +1,18 @@
 package middleware_test
 
 import (
+	"bufio"
+	"bytes"
 	"compress/gzip"
+	"context"
+	"fmt"
 	"io"
+	"log"
 	"net"
 	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -12,6 +20,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/tidwall/gjson"
 
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -29,79 +38,279 @@ func writeAndPanic(w http.ResponseWriter, _ *http.Request) {
 	panic("broken")
 }
 
-// fetchAsBrowser sends a request on a reused connection, and repeats it if no header arrives.
-func fetchAsBrowser(t *testing.T, route http.Handler) sitetest.Answer {
+// requireDenial checks that got is a complete denial.
+func requireDenial(t *testing.T, got sitetest.Answer, status int, reason middleware.Reason) {
+	t.Helper()
+	require.NoError(t, got.Err)
+	require.Equal(t, status, got.StatusCode)
+	require.EqualValues(t, reason, gjson.Get(got.Text, "reason").Str)
+}
+
+// fetchAsBrowser sends a request on a reused HTTP/1 connection, and repeats it if no header arrives.
+func fetchAsBrowser(t *testing.T, start func(*httptest.Server), route http.Handler) sitetest.Answer {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /", nothing)
 	mux.Handle("POST /", route)
-	srv := serve(t, http1, mux)
+	srv := httptest.NewUnstartedServer(mux)
+	srv.Config.ErrorLog = log.New(io.Discard, "", 0)
+	start(srv)
+	t.Cleanup(srv.Close)
 
 	mustFetch(t, srv, sitetest.Method(http.MethodGet))
 	return fetch(srv, func(r *http.Request) { r.Header["Idempotency-Key"] = nil }) // net/http does not send it.
 }
 
-func TestShortResponseIsNotRepeated(t *testing.T) {
+// A step is one action of a handler.
+type step func(http.ResponseWriter, *http.Request)
+
+func steps(all ...step) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		for _, do := range all {
+			do(w, r)
+		}
+	}
+}
+
+func writes(text string) step { return func(w http.ResponseWriter, _ *http.Request) { write(w, text) } }
+func setsStatus(status int) step {
+	return func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(status) }
+}
+func setsHeader(name, value string) step {
+	return func(w http.ResponseWriter, _ *http.Request) { w.Header().Set(name, value) }
+}
+
+func flushes(w http.ResponseWriter, _ *http.Request)    { flush(w) }
+func losesLease(_ http.ResponseWriter, r *http.Request) { loseLease(r) }
+func isInterrupted(_ http.ResponseWriter, r *http.Request) {
+	guardtest.Lose(r.Context(), lock.ErrInterrupted)
+}
+func panics(http.ResponseWriter, *http.Request) { panic("broken") }
+func aborts(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }
+
+func writesEmptyGzip(w http.ResponseWriter, _ *http.Request) {
+	w.Header().Set("Content-Encoding", "gzip")
+	_ = gzip.NewWriter(w).Close()
+}
+
+// overflow does not fit into net/http's first buffer, but into its second one.
+var overflow = strings.Repeat("x", 3000)
+
+func TestUnsentResponseIsReplaced(t *testing.T) {
+	const failed, interrupted = middleware.Failed, middleware.Interrupted
 	for name, tt := range map[string]struct {
 		handler http.HandlerFunc
 		status  int
-		aborted bool
+		reason  middleware.Reason
 	}{
-		"stop before the write": {func(w http.ResponseWriter, r *http.Request) { loseLease(r); write(w, "paid") }, 200, true},
-		"stop after the write":  {func(w http.ResponseWriter, r *http.Request) { write(w, "paid"); loseLease(r) }, 200, true},
-		"stop before a 200":     {func(w http.ResponseWriter, r *http.Request) { loseLease(r); w.WriteHeader(200) }, 503, false},
-		"panic after the write": {writeAndPanic, 200, true},
+		"stop before the write":       {steps(losesLease, writes("paid")), 500, failed},
+		"stop after the write":        {steps(writes(`{"rows":[1]}`), losesLease), 500, failed},
+		"stop after an overflow":      {steps(writes(overflow), writes("rest"), losesLease), 500, failed},
+		"stop before a 200":           {steps(losesLease, setsStatus(200)), 503, middleware.Lost},
+		"stop before an empty gzip":   {steps(losesLease, writesEmptyGzip), 500, failed},
+		"interrupt before the write":  {steps(isInterrupted, writes("saved")), 409, interrupted},
+		"interrupt and an abort":      {steps(isInterrupted, aborts), 409, interrupted},
+		"interrupt and a panic":       {steps(writes("saved"), isInterrupted, panics), 409, interrupted},
+		"panic after the write":       {writeAndPanic, 500, failed},
+		"panic after an empty write":  {steps(writes(""), panics), 500, failed},
+		"panic after an empty gzip":   {steps(writesEmptyGzip, panics), 500, failed},
+		"abort before the write":      {aborts, 500, failed},
+		"abort after a redirect":      {steps(setsStatus(303), aborts), 500, failed},
+		"abort after a 204":           {steps(setsStatus(204), aborts), 500, failed},
+		"abort after the full length": {steps(setsHeader("Content-Length", "4"), writes("paid"), aborts), 500, failed},
 	} {
 		for mounting, mount := range mountings {
 			for feature, option := range features {
 				t.Run(name+"/"+mounting+"/"+feature, func(t *testing.T) {
 					var runs atomic.Int32
-					got := fetchAsBrowser(t, mount(newGuard(t, guardtest.NewLosable(), option()), func(w http.ResponseWriter, r *http.Request) {
+					route := mount(newGuard(t, guardtest.NewLosable(), option()), func(w http.ResponseWriter, r *http.Request) {
 						runs.Add(1)
 						tt.handler(w, r)
-					}))
+					})
 
-					require.EqualValues(t, 1, runs.Load())
-					require.NotNil(t, got.Response, got.Err)
-					assert.Equal(t, tt.status, got.StatusCode)
-					assert.Equal(t, tt.aborted, got.Err != nil)
+					got := fetchAsBrowser(t, (*httptest.Server).Start, route)
+					requireDenial(t, got, tt.status, tt.reason)
+					assert.EqualValues(t, 1, runs.Load())
 				})
 			}
 		}
 	}
 }
 
-func TestRecognizedRepeatGetsItsRecord(t *testing.T) {
-	route := wrap(newGuard(t, memlock.New(), withRecords()), writeAndPanic)
-	got := fetchAsBrowser(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		r.Header.Set("Idempotency-Key", "k")
-		route.ServeHTTP(w, r)
-	}))
-
-	assert.Contains(t, got.Text, string(middleware.CutShort))
+func TestUnsentResponseIsReplacedOverTLS(t *testing.T) {
+	for _, body := range []string{"paid", overflow} {
+		route := wrap(newGuard(t, memlock.New()), steps(writes(body), panics))
+		requireDenial(t, fetchAsBrowser(t, (*httptest.Server).StartTLS, route), 500, middleware.Failed)
+	}
 }
 
-func TestAbortShowsNoDefaultOK(t *testing.T) {
-	for name, handler := range map[string]http.HandlerFunc{
-		"empty gzip after a stop":   func(w http.ResponseWriter, r *http.Request) { loseLease(r); writeEmptyGzip(w) },
-		"empty gzip in a panic":     func(w http.ResponseWriter, _ *http.Request) { defer writeEmptyGzip(w); panic("broken") },
-		"default status in a panic": func(w http.ResponseWriter, _ *http.Request) { defer w.WriteHeader(200); panic("broken") },
-		"empty write in a panic":    func(w http.ResponseWriter, _ *http.Request) { defer w.Write(nil); panic("broken") },
-		"panic after a stopped 200": func(w http.ResponseWriter, r *http.Request) { loseLease(r); w.WriteHeader(200); panic("broken") },
+func TestPanicAfterAnEmpty200IsReplaced(t *testing.T) {
+	for _, handler := range []http.HandlerFunc{steps(setsStatus(200), panics), steps(losesLease, setsStatus(200), panics)} {
+		for _, option := range features {
+			route := recoverAll(wrap(newGuard(t, guardtest.NewLosable(), option()), handler))
+			requireDenial(t, fetchAsBrowser(t, (*httptest.Server).Start, route), 500, middleware.Failed)
+		}
+	}
+}
+
+func TestInterruptOfAnInnerGuardIsNoServerError(t *testing.T) {
+	for feature, option := range features {
+		t.Run(feature, func(t *testing.T) {
+			var denials atomic.Int32
+			counted := middleware.WithDeny(func(w http.ResponseWriter, r *http.Request, d middleware.Denial) {
+				denials.Add(1)
+				middleware.ProblemJSON(w, r, d)
+			})
+			inner := wrap(newGuard(t, guardtest.NewLosable(), counted), steps(isInterrupted, writes("saved")))
+			srv := guarded(t, http1, newGuard(t, memlock.New(), option(), counted), inner.ServeHTTP)
+
+			got := fetch(srv, func(r *http.Request) { r.Body = io.NopCloser(strings.NewReader("unread")) })
+			requireDenial(t, got, 409, middleware.Interrupted)
+			srv.Close() // waits for the outer guard
+			assert.EqualValues(t, 1, denials.Load())
+		})
+	}
+}
+
+func TestRecoveryBetweenGuardsHidesNoAbortFromFollowers(t *testing.T) {
+	for _, end := range []step{losesLease, panics} {
+		synctest.Test(t, func(t *testing.T) {
+			awaitFollower := func(http.ResponseWriter, *http.Request) { time.Sleep(time.Second) }
+			inner := wrap(newGuard(t, guardtest.NewLosable()), steps(awaitFollower, writes("half"), end))
+			srv := guarded(t, http1, newGuard(t, memlock.New(), features["join"]()), recoverAll(inner).ServeHTTP)
+
+			answers := make(chan sitetest.Answer)
+			for range 2 {
+				go func() { answers <- fetch(srv) }()
+			}
+			for _, got := range []sitetest.Answer{<-answers, <-answers} {
+				requireDenial(t, got, 500, middleware.Failed)
+			}
+		})
+	}
+}
+
+func TestReplacementHasOnlyItsOwnHeadersAndThoseOfCORS(t *testing.T) {
+	var logged bytes.Buffer
+	route := wrap(newGuard(t, memlock.New()), steps(setsHeader("Set-Cookie", "receipt=7"), setsStatus(201), aborts))
+	srv := httptest.NewUnstartedServer(steps(setsHeader("Access-Control-Allow-Origin", "*"), route.ServeHTTP))
+	srv.Config.ErrorLog = log.New(&logged, "", 0)
+	srv.Start()
+
+	got := mustFetch(t, srv)
+	srv.Close()
+
+	assert.Equal(t, http.Header{
+		"Access-Control-Allow-Origin": {"*"},
+		"Cache-Control":               {"no-store"},
+		"Content-Length":              {fmt.Sprint(len(got.Text))},
+		"Content-Type":                {"application/problem+json"},
+		"Date":                        {got.Header.Get("Date")},
+		"X-Should-Retry":              {"false"},
+	}, got.Header)
+	assert.True(t, got.Close)
+	assert.Empty(t, logged.String())
+}
+
+func TestReplacementUsesTheDenyFunc(t *testing.T) {
+	for name, tt := range map[string]struct {
+		deny   http.HandlerFunc
+		status int
+		body   string
+	}{
+		"own status": {steps(setsStatus(424), writes("sorry")), 424, "sorry"},
+		"no status":  {steps(writes("sorry")), 500, "sorry"},
+		"nothing":    {nothing, 500, ""},
+		"panic":      {panics, 500, ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			deny := func(w http.ResponseWriter, r *http.Request, _ middleware.Denial) { tt.deny(w, r) }
+			srv := serve(t, http1, recoverAll(wrap(newGuard(t, memlock.New(), middleware.WithDeny(deny)), writeAndPanic)))
+
+			got := mustFetch(t, srv)
+			assert.Equal(t, tt.status, got.StatusCode)
+			assert.Equal(t, tt.body, got.Text)
+		})
+	}
+}
+
+func TestBegunResponseIsAbortedWithoutItsRest(t *testing.T) {
+	for name, tt := range map[string]struct {
+		handler http.HandlerFunc
+		body    string
+	}{
+		"end marker":                       {steps(writes("data: a\n\n"), flushes, isInterrupted, writes("data: [DONE]\n\n")), "data: a\n\n"},
+		"chunk in the second buffer":       {steps(flushes, writes(overflow), losesLease), ""},
+		"status line in the second buffer": {steps(setsHeader("Content-Length", "9000"), flushes, writes("HTTP/1.1 200 OK"+overflow), losesLease), ""},
 	} {
 		for mounting, mount := range mountings {
 			for feature, option := range features {
-				got := fetch(serve(t, http1, mount(newGuard(t, guardtest.NewLosable(), option()), handler)))
+				t.Run(name+"/"+mounting+"/"+feature, func(t *testing.T) {
+					synctest.Test(t, func(t *testing.T) {
+						route := mount(newGuard(t, guardtest.NewLosable(), option()), tt.handler)
+						got := fetch(serve(t, http1, route))
 
-				showsOK := got.Response != nil && got.StatusCode == http.StatusOK
-				assert.False(t, showsOK, "%s/%s/%s", name, mounting, feature)
+						assert.ErrorIs(t, got.Err, io.ErrUnexpectedEOF)
+						require.NotNil(t, got.Response)
+						assert.Equal(t, http.StatusOK, got.StatusCode)
+						assert.Equal(t, tt.body, got.Text)
+					})
+				})
 			}
 		}
 	}
 }
 
-func writeEmptyGzip(w http.ResponseWriter) {
-	w.Header().Set("Content-Encoding", "gzip")
-	_ = gzip.NewWriter(w).Close()
+func TestNothingIsReplacedAfterAnOuterDeadline(t *testing.T) {
+	route := wrap(newGuard(t, memlock.New()), func(w http.ResponseWriter, r *http.Request) {
+		<-r.Context().Done()
+		writeAndPanic(w, r)
+	})
+
+	synctest.Test(t, func(t *testing.T) {
+		conn := sendOverPipe(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			ctx, cancel := context.WithTimeout(r.Context(), time.Second)
+			defer cancel()
+			route.ServeHTTP(w, r.WithContext(ctx))
+		}), "POST / HTTP/1.1", "\r\n")
+
+		received, _ := io.ReadAll(conn)
+		assert.Empty(t, string(received))
+	})
+}
+
+func TestNextResponseOnTheConnectionIsNotReplaced(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var handlers sync.WaitGroup
+		defer handlers.Wait()
+		late := recoverAll(wrap(newGuard(t, memlock.New()), func(http.ResponseWriter, *http.Request) {
+			time.Sleep(time.Second)
+			panic(http.ErrAbortHandler)
+		}))
+
+		mux := http.NewServeMux()
+		mux.HandleFunc("/first", func(w http.ResponseWriter, r *http.Request) { // returns before its handler
+			handlers.Go(func() { late.ServeHTTP(w, r.WithContext(context.WithoutCancel(r.Context()))) })
+			synctest.Wait()
+		})
+		mux.HandleFunc("/next", func(w http.ResponseWriter, _ *http.Request) {
+			write(w, overflow)
+			time.Sleep(2 * time.Second)
+		})
+		srv := serve(t, http1, mux)
+
+		mustFetch(t, srv, sitetest.Path("/first"))
+		assert.NotContains(t, fetch(srv, sitetest.Path("/next")).Text, string(middleware.Failed))
+	})
+}
+
+func TestRecognizedRepeatGetsItsRecord(t *testing.T) {
+	route := wrap(newGuard(t, memlock.New(), withRecords()), writeAndPanic)
+	got := fetchAsBrowser(t, (*httptest.Server).Start, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		r.Header.Set("Idempotency-Key", "k")
+		route.ServeHTTP(w, r)
+	}))
+
+	assert.Contains(t, got.Text, string(middleware.CutShort))
 }
 
 // A pipeListener accepts the connections in its channel.
@@ -119,8 +328,9 @@ func (l pipeListener) Accept() (net.Conn, error) {
 	return nil, net.ErrClosed
 }
 
-// sendOverPipe sends a request on a connection that has no buffer, and that cannot be reset.
-func sendOverPipe(t *testing.T, route http.Handler, proto, rest string) net.Conn {
+// sendOverPipe sends a request on a connection that has no buffer, and that cannot be reset. start is
+// its first line.
+func sendOverPipe(t *testing.T, route http.Handler, start, rest string) net.Conn {
 	listener := pipeListener{conns: make(chan net.Conn)}
 	srv := &http.Server{Handler: recoverAll(route)}
 	go func() { _ = srv.Serve(listener) }()
@@ -129,7 +339,7 @@ func sendOverPipe(t *testing.T, route http.Handler, proto, rest string) net.Conn
 	client, server := net.Pipe()
 	t.Cleanup(func() { _ = client.Close() })
 	listener.conns <- server
-	_, err := io.WriteString(client, "POST / "+proto+"\r\nHost: test\r\nX-User-ID: u1\r\n"+rest)
+	_, err := io.WriteString(client, start+"\r\nHost: test\r\nX-User-ID: u1\r\n"+rest)
 	require.NoError(t, err)
 	return client
 }
@@ -144,7 +354,7 @@ func TestStalledClientDelaysTheAbortButKeepsNoKey(t *testing.T) {
 			sendOverPipe(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				defer close(ended)
 				route.ServeHTTP(w, r)
-			}), "HTTP/1.1", "\r\n")
+			}), "POST / HTTP/1.1", "\r\n")
 
 			synctest.Wait()
 			requireFree(t, locks)
@@ -164,7 +374,7 @@ func TestStalledLeaderKeepsNoOuterKeyAfterAnInnerAbort(t *testing.T) {
 			loseLease(r)
 		})
 		leader := wrap(newGuard(t, memlock.New(), features["join"]()), inner.ServeHTTP)
-		sendOverPipe(t, wrap(newGuard(t, locks), leader.ServeHTTP), "HTTP/1.1", "\r\n")
+		sendOverPipe(t, wrap(newGuard(t, locks), leader.ServeHTTP), "POST / HTTP/1.1", "\r\n")
 
 		time.Sleep(time.Second)
 		synctest.Wait()
@@ -172,27 +382,54 @@ func TestStalledLeaderKeepsNoOuterKeyAfterAnInnerAbort(t *testing.T) {
 	})
 }
 
-func TestHeaderArrivesDespiteAStalledUpload(t *testing.T) {
+func readResponse(conn net.Conn) sitetest.Answer {
+	return sitetest.Read(http.ReadResponse(bufio.NewReader(conn), nil))
+}
+
+func TestFlushBeforeAnInnerAbortReachesTheLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		conn := sendOverPipe(t, wrap(newGuard(t, memlock.New()), writeAndPanic), "HTTP/1.1", stalledUpload)
+		inner := wrap(newGuard(t, guardtest.NewLosable()), steps(writes("half"), flushes, losesLease))
+		leader := wrap(newGuard(t, memlock.New(), features["join"]()), inner.ServeHTTP)
+		conn := sendOverPipe(t, leader, "POST / HTTP/1.1", "\r\n")
+		synctest.Wait() // The inner guard has aborted, and the Sharer is still writing.
+
+		got := readResponse(conn)
+		assert.Equal(t, "half", got.Text)
+		assert.ErrorIs(t, got.Err, io.ErrUnexpectedEOF)
+	})
+}
+
+func TestUploadCanFinishAfterTheReplacement(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		conn := sendOverPipe(t, wrap(newGuard(t, memlock.New()), writeAndPanic), "POST / HTTP/1.1", "Content-Length: 1000000\r\n\r\n")
+		requireDenial(t, readResponse(conn), 500, middleware.Failed)
+
+		_, err := conn.Write(make([]byte, 1_000_000))
+		assert.NoError(t, err, "On TCP, an early close causes a reset, which can destroy the denial.")
+
+		time.Sleep(2 * time.Second) // net/http also pauses after an unread upload.
+	})
+}
+
+func TestPartThatWouldLookWholeIsReplaced(t *testing.T) {
+	for start, handler := range map[string]http.HandlerFunc{
+		"POST / HTTP/1.0": writeAndPanic,
+		"POST / HTTP/1.1": steps(setsHeader("Transfer-Encoding", "identity"), writeAndPanic),
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			conn := sendOverPipe(t, wrap(newGuard(t, memlock.New()), handler), start, "\r\n")
+			requireDenial(t, readResponse(conn), 500, middleware.Failed)
+		})
+	}
+}
+
+func TestReplacementForHEADHasNoBody(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		deny := func(w http.ResponseWriter, _ *http.Request, d middleware.Denial) { http.Error(w, "sorry", d.Status) }
+		conn := sendOverPipe(t, wrap(newGuard(t, memlock.New(), middleware.WithDeny(deny)), aborts), "HEAD / HTTP/1.1", "\r\n")
 
 		received, _ := io.ReadAll(conn)
-		assert.Contains(t, string(received), "200 OK")
+		assert.Contains(t, string(received), "HTTP/1.1 500 ")
+		assert.NotContains(t, string(received), "sorry")
 	})
-}
-
-func TestHTTP10ClientGetsNoPartWithoutAReset(t *testing.T) {
-	conn := sendOverPipe(t, wrap(newGuard(t, memlock.New()), writeAndPanic), "HTTP/1.0", "\r\n")
-
-	received, _ := io.ReadAll(conn)
-	assert.Empty(t, string(received))
-}
-
-func TestUnchunkedPartDoesNotLookWhole(t *testing.T) {
-	srv := guarded(t, http1, newGuard(t, memlock.New()), func(w http.ResponseWriter, r *http.Request) {
-		w.Header().Set("Transfer-Encoding", "identity")
-		writeAndPanic(w, r)
-	})
-
-	assert.Error(t, fetch(srv).Err)
 }

@@ -74,7 +74,6 @@ type request struct {
 	// runHandler
 	cause             error // reason why the handler did not complete its response; see Claim.End
 	wholeDespiteCause bool  // whether the response is complete although cause is set
-	mayFakeSuccess    bool  // whether a header before an abort could make the client assume a false success
 	panicked          handlerPanic
 	handled           handledRequest
 }

@@ -55,7 +55,7 @@ func (req *request) writeDenial(out outcome) {
 	d := req.refineDenial(*out.denial)
 	req.reportDenial(ctx, d)
 	if out.mustAbort {
-		req.abort() // panics
+		req.abort(d.Err) // panics
 	}
 
 	h := req.client.Header()

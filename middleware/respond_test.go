@@ -91,26 +91,27 @@ func (failingReader) Read([]byte) (int, error) { return 0, io.ErrUnexpectedEOF }
 
 func TestLeaseLossAbortsAPartialResponse(t *testing.T) {
 	tests := []struct {
-		name string
-		h    http.HandlerFunc
+		name  string
+		begun bool // whether bytes have left the server
+		h     http.HandlerFunc
 	}{
-		{"chunked", func(w http.ResponseWriter, _ *http.Request) { write(w, "half"); flush(w) }},
-		{"chunked, longer than the buffers", func(w http.ResponseWriter, _ *http.Request) { write(w, strings.Repeat("half", 1<<14)) }},
-		{"still in the buffer", func(w http.ResponseWriter, _ *http.Request) { write(w, "half") }},
-		{"part after the last flush", func(w http.ResponseWriter, _ *http.Request) { write(w, "one"); flush(w); write(w, "two") }},
-		{"status only", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusOK) }},
-		{"FlushError only", func(w http.ResponseWriter, _ *http.Request) { flush(w) }},
-		{"Flush only", func(w http.ResponseWriter, _ *http.Request) { w.(http.Flusher).Flush() }},
-		{"less than the Content-Length", func(w http.ResponseWriter, _ *http.Request) {
+		{"chunked", true, func(w http.ResponseWriter, _ *http.Request) { write(w, "half"); flush(w) }},
+		{"chunked, longer than the buffers", true, func(w http.ResponseWriter, _ *http.Request) { write(w, strings.Repeat("half", 1<<14)) }},
+		{"still in the buffer", false, func(w http.ResponseWriter, _ *http.Request) { write(w, "half") }},
+		{"part after the last flush", true, func(w http.ResponseWriter, _ *http.Request) { write(w, "one"); flush(w); write(w, "two") }},
+		{"status only", false, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusOK) }},
+		{"FlushError only", true, func(w http.ResponseWriter, _ *http.Request) { flush(w) }},
+		{"Flush only", true, func(w http.ResponseWriter, _ *http.Request) { w.(http.Flusher).Flush() }},
+		{"less than the Content-Length", false, func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Content-Length", "10")
 			write(w, "half")
 		}},
-		{"less than the Content-Length, flushed", func(w http.ResponseWriter, _ *http.Request) {
+		{"less than the Content-Length, flushed", true, func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Content-Length", "10")
 			write(w, "half")
 			flush(w)
 		}},
-		{"copied", func(w http.ResponseWriter, _ *http.Request) {
+		{"copied", false, func(w http.ResponseWriter, _ *http.Request) {
 			_, _ = io.Copy(w, struct{ io.Reader }{strings.NewReader("half")}) // by ReadFrom, not by WriteTo
 		}},
 	}
@@ -129,7 +130,12 @@ func TestLeaseLossAbortsAPartialResponse(t *testing.T) {
 						h = recoverAll(h)
 					}
 
-					require.Error(t, fetch(serve(t, p, h)).Err)
+					got := fetch(serve(t, p, h))
+					if tt.begun || p.http2 {
+						require.Error(t, got.Err)
+					} else {
+						requireDenial(t, got, http.StatusInternalServerError, middleware.Failed)
+					}
 					requireFree(t, locks)
 					assert.Equal(t, "lost", guardtest.Await[lock.Denied](t, &seen).Reason)
 				})

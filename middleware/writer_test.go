@@ -395,7 +395,7 @@ func TestWritesThroughUnwrapAreTracked(t *testing.T) {
 	assert.Error(t, fetch(flushed).Err, "a flushed response must be aborted")
 
 	written := loseAfter(func(w http.ResponseWriter) { write(w, "half") })
-	assert.Error(t, fetch(written).Err, "a written response must be aborted")
+	requireDenial(t, fetch(written), http.StatusInternalServerError, middleware.Failed)
 
 	hijacked := loseAfter(func(w http.ResponseWriter) {
 		conn, rw, err := http.NewResponseController(w).Hijack()
@@ -420,10 +420,10 @@ func TestNestedRecordersAndGuardsCountEachByteOnce(t *testing.T) {
 			guardtest.Lose(r.Context(), lock.ErrExpired)
 		})).ServeHTTP)))
 
-		if err := fetch(srv).Err; size == 10 {
-			assert.NoError(t, err, "a complete response")
+		if got := mustFetch(t, srv); size == 10 {
+			assert.Equal(t, "0123456789", got.Text)
 		} else {
-			assert.Error(t, err, "a partial response")
+			requireDenial(t, got, http.StatusInternalServerError, middleware.Failed)
 		}
 		srv.Close() // waits until the keys are released
 	}

@@ -218,7 +218,7 @@ func TestFailedWriteCountsAsDisconnect(t *testing.T) {
 	c.write(strings.Repeat("x", 4<<10)) // a short response would be buffered until the handler returns
 	s.await(c.r.Context().Done(), "the end of the handler's context")
 	c.end()
-	leader.assertAborted()
+	leader.assertFailed()
 }
 
 type userKey struct{}

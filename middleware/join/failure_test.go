@@ -340,10 +340,13 @@ func TestHandlerPanicFailsFollowers(t *testing.T) {
 				}
 
 				s.await(c.ended, "the end of the handler")
-				if tt.head || tt.caught["leader"] != "boom" {
-					leader.assertAborted()
-				} else {
+				switch {
+				case !tt.head && tt.caught["leader"] == "boom":
 					assert.Equal(t, http.StatusInternalServerError, leader.head().StatusCode)
+				case !tt.head && tt.caught["leader"] == http.ErrAbortHandler && !p.http2:
+					leader.assertFailed()
+				default:
+					leader.assertAborted()
 				}
 
 				s.awaitViewers(0)

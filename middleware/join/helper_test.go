@@ -393,6 +393,13 @@ func (v *visitor) assertAborted() {
 	assert.Error(v.s.t, err, "a clean end after %d bytes", len(text))
 }
 
+// assertFailed checks that the response is a complete denial with the reason failed.
+func (v *visitor) assertFailed() {
+	v.s.t.Helper()
+	assert.Equal(v.s.t, http.StatusInternalServerError, v.head().StatusCode)
+	assert.Contains(v.s.t, v.whole(), `"reason":"failed"`)
+}
+
 func readAll(all []*visitor) (texts []string) {
 	for _, v := range all {
 		v.s.t.Helper()

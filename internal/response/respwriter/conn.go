@@ -15,25 +15,38 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
+// abortWait limits the time for which a stalled client can delay an abort.
+const abortWait = time.Second
+
+// longAgo is a deadline that has passed.
+var longAgo = time.Unix(1, 0)
+
 // FailWrites makes blocked and future writes to the client fail, including the write that
 // marks the end of the response. It reports whether it reached the connection. It may be
 // called while another goroutine uses w.
-func FailWrites(w http.ResponseWriter) bool { return expire(w, writeDeadliner.SetWriteDeadline) }
+func FailWrites(w http.ResponseWriter) bool {
+	return setDeadline(w, writeDeadliner.SetWriteDeadline, longAgo)
+}
+
+// FailWritesSoon is like [FailWrites], but leaves time for the writes that are under way. net/http
+// clears the deadline before the next request on the connection.
+func FailWritesSoon(w http.ResponseWriter) bool {
+	return setDeadline(w, writeDeadliner.SetWriteDeadline, time.Now().Add(abortWait))
+}
 
 // FailReads is like [FailWrites] for reads of the request body.
-func FailReads(w http.ResponseWriter) bool { return expire(w, readDeadliner.SetReadDeadline) }
+func FailReads(w http.ResponseWriter) bool {
+	return setDeadline(w, readDeadliner.SetReadDeadline, longAgo)
+}
 
-// HidesConnection reports whether a wrapper keeps the server's writer private.
-func HidesConnection(w http.ResponseWriter) bool { return !is[writeDeadliner](innermost(w)) }
-
-// InTimeoutHandler reports whether that wrapper belongs to [http.TimeoutHandler].
+// InTimeoutHandler reports whether the writer of [http.TimeoutHandler] hides the connection.
 func InTimeoutHandler(w http.ResponseWriter) bool {
 	return reflect.TypeOf(innermost(w)).String() == "*http.timeoutWriter"
 }
 
-// expire sets a deadline in the past on the first writer in the chain of w that supports the
-// deadline, and reports whether there is such a writer.
-func expire[T any](w http.ResponseWriter, setDeadline func(T, time.Time) error) (reached bool) {
+// setDeadline calls set on the first writer in the chain of w that supports the deadline, and
+// reports whether there is such a writer.
+func setDeadline[T any](w http.ResponseWriter, set func(T, time.Time) error, deadline time.Time) (reached bool) {
 	// The HTTP/2 writer panics after its request has ended. Timeout middleware can end a
 	// request while the handler still runs.
 	defer func() { _ = recover() }()
@@ -43,7 +56,7 @@ func expire[T any](w http.ResponseWriter, setDeadline func(T, time.Time) error) 
 		if !ok {
 			continue
 		}
-		err := setDeadline(deadliner, time.Unix(1, 0))
+		err := set(deadliner, deadline)
 		if !errors.Is(err, http.ErrNotSupported) {
 			return true
 		}

@@ -90,12 +90,7 @@ func (w *Writer) LateSuccess() *LateSuccess {
 
 // begin precedes each call that can send the header.
 func (w *Writer) begin(status int) {
-	if w.Written() {
-		return
-	}
-
-	w.encoded = w.Header()["Content-Encoding"] != nil
-	if w.handler != nil {
+	if w.handler != nil && !w.Written() {
 		w.late = NewLateSuccess(w.handler, status)
 	}
 }

@@ -32,15 +32,6 @@ func SentLength(w http.ResponseWriter, p Progress) string {
 	return w.Header().Get("Content-Length")
 }
 
-// Encoded reports whether the response had a Content-Encoding when it began. The current header can
-// differ, because some outer compressors set it only then.
-func Encoded(w http.ResponseWriter, p Progress) bool {
-	if own, ok := p.(*Writer); ok {
-		return own.encoded
-	}
-	return w.Header()["Content-Encoding"] != nil
-}
-
 // Track returns a writer with the optional interfaces of w, and the progress of the response.
 // If w already records its progress, Track returns w itself.
 func Track(w http.ResponseWriter) (http.ResponseWriter, Progress) {
