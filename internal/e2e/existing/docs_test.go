@@ -8,9 +8,11 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/http"
 	"net/http/httputil"
 	"net/url"
+	"slices"
 	"time"
 
 	"connectrpc.com/connect"
@@ -99,6 +101,18 @@ func addTransfers(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, tra
 	account := keyfuncs.Const("account")
 	first, second := keyfuncs.Sorted(keyfuncs.Join(account, user), keyfuncs.Join(account, keyfuncs.JSON("to")))
 	router.POST("/transfers", ginlock.Wrap(guard), ginlock.New(locks, first), ginlock.New(locks, second), rewriteBalances)
+	return nil
+}
+
+func changeBalances(ctx context.Context, tx *sql.Tx, payer, payee string, amount int64) error {
+	const update = "UPDATE accounts SET balance = balance + $1 WHERE id = $2"
+	changes := map[string]int64{payer: -amount}
+	changes[payee] += amount
+	for _, id := range slices.Sorted(maps.Keys(changes)) {
+		if _, err := tx.ExecContext(ctx, update, changes[id], id); err != nil {
+			return err
+		}
+	}
 	return nil
 }
 

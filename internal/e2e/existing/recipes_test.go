@@ -2,6 +2,7 @@ package existing_test
 
 import (
 	"context"
+	"database/sql"
 	"fmt"
 	"io"
 	"net/http"
@@ -29,6 +30,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/e2e/fakemodel"
+	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -125,6 +127,56 @@ func TestPaymentsToOneShopRunConcurrently(t *testing.T) {
 		all.Wait()
 		assert.Equal(t, time.Second, time.Since(start))
 	})
+}
+
+// Only the payer is locked, so the two transactions run concurrently.
+func TestOppositePaymentsDoNotDeadlockInPostgreSQL(t *testing.T) {
+	database := pgtest.Database(t)
+	pgtest.Exec(t, database, "CREATE TABLE accounts (id text PRIMARY KEY, balance bigint)")
+	pgtest.Exec(t, database, "INSERT INTO accounts VALUES ('ann', 100), ('bob', 100)")
+	// Each update is slow, so that a transaction still holds its first row when the other one starts.
+	pgtest.Exec(t, database, "CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.2); RETURN NULL; END'")
+	pgtest.Exec(t, database, "CREATE TRIGGER slow AFTER UPDATE ON accounts FOR EACH ROW EXECUTE FUNCTION pause()")
+	db, err := sql.Open("pgx", database)
+	require.NoError(t, err)
+	defer db.Close()
+
+	transfer := func(c *gin.Context) {
+		var body struct {
+			To     string
+			Amount int64
+		}
+		assert.NoError(t, c.BindJSON(&body))
+
+		ctx := c.Request.Context()
+		tx, err := db.BeginTx(ctx, nil)
+		if !assert.NoError(t, err) {
+			return
+		}
+		defer tx.Rollback()
+
+		assert.NoError(t, changeBalances(ctx, tx, c.GetHeader("X-User"), body.To, body.Amount))
+		assert.NoError(t, tx.Commit())
+		c.Status(http.StatusCreated)
+	}
+	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
+		return addTransfers(router, locks, user, transfer, nil)
+	})
+
+	pay := func(pod int, payer, body string) {
+		got := post(pod, "/payments", jsonBody, sitetest.Set("X-User", payer), sitetest.Set("Idempotency-Key", "k"), sitetest.Body(body))
+		if assert.NoError(t, got.Err) {
+			assert.Equal(t, http.StatusCreated, got.StatusCode, got.Text)
+		}
+	}
+	var both sync.WaitGroup
+	both.Go(func() { pay(0, "ann", `{"to":"bob","amount":30}`) })
+	both.Go(func() { pay(1, "bob", `{"to":"ann","amount":5}`) })
+	both.Wait()
+
+	var balances string
+	require.NoError(t, db.QueryRow("SELECT string_agg(id || '=' || balance, ' ' ORDER BY id) FROM accounts").Scan(&balances))
+	assert.Equal(t, "ann=75 bob=125", balances)
 }
 
 func TestOppositeTransfersAreAllServed(t *testing.T) {
