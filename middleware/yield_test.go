@@ -122,7 +122,8 @@ func TestSingleHandlerKeepsTheProcessor(t *testing.T) {
 }
 
 // BenchmarkBusyPod measures responses of 1,000 rows while one other goroutine computes on each
-// processor, and 1,000 goroutines are idle.
+// processor, and 1,000 goroutines are idle. It is a check against regressions: a guard must add no
+// measurable time to a response.
 func BenchmarkBusyPod(b *testing.B) {
 	rows := make([]int, 1000)
 	router := gin.New()

@@ -68,6 +68,10 @@ func BenchmarkOrder(b *testing.B) {
 
 // BenchmarkPage counts the pages that get a 429, although their parallel requests fit the default
 // wait. A proxy adds 5 ms to each round trip.
+//
+// It is a check against regressions, and must report 0 of 48 pages. Keeping the order takes time,
+// because the key is idle during each hand-off to another process. Without any idle time, the last
+// of nine requests would start after 2.4 s of its wait of 3 s.
 func BenchmarkPage(b *testing.B) {
 	distant := func(addr string) string {
 		proxy := redistest.NewProxy(b, addr)
