@@ -11,4 +11,11 @@
 //
 // Jobs under lock.Do and lock.AcquireAll compete with plain, nested and detached handlers for the same
 // keys. A request without a guard starts each job. Some holders re-enter their keys with lock.Do.
+//
+// The simulation runs both Redis Lockers with one server, a quorum and shards. It checks:
+//
+//   - exclusion, fences, responses, replays, Stops, budgets, slots, once and recovery;
+//   - that each live lease matches the store, and no key stays locked;
+//   - that a disconnect cancels a WithDetach handler only at its limit;
+//   - that a confirmed Stop reaches the holder once Redis is healthy.
 package simulation
