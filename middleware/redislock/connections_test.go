@@ -120,33 +120,37 @@ func TestStaleConnectionsAreNotAnOutage(t *testing.T) {
 // If new connections hang, calls that need one see an outage. Renewals continue on their
 // healthy connections.
 func TestHangingNewConnectionsFailAcquiresButNotRenewals(t *testing.T) {
-	inBubble(t, func(t *testing.T, f *fake) {
-		const ttl = time.Second
-		var others sync.Map // set of the connections that were not opened in advance for renewals
-		var hang atomic.Bool
-		l := f.openWith(f.hooked(20, func(c *hookedConn, sent string) {
-			if !c.used {
-				c.silent.Store(hang.Load())
-				others.Store(c, nil)
-			}
-			if strings.Contains(sent, "\r\nping\r\n") {
-				others.Delete(c)
-			}
-		}))
+	for name, ttl := range map[string]time.Duration{
+		"renewal before the timeout": time.Second,
+		"renewal after the timeout":  lock.DefaultTTL, // that timeout must not discard the renewal's idle connection
+	} {
+		runInBubble(t, name, func(t *testing.T, f *fake) {
+			var others sync.Map // set of the connections that were not opened in advance for renewals
+			var hang atomic.Bool
+			l := f.openWith(f.hooked(20, func(c *hookedConn, sent string) {
+				if !c.used {
+					c.silent.Store(hang.Load())
+					others.Store(c, nil)
+				}
+				if strings.Contains(sent, "\r\nping\r\n") {
+					others.Delete(c)
+				}
+			}))
 
-		held := acquire(t, l, "held", lock.Options{TTL: ttl})
-		hang.Store(true)
-		for c := range others.Range {
-			_ = c.(*hookedConn).Close()
-		}
-		requireOutage(t, l)
-		requireAlive(t, held, 2*ttl)
-		requireOutageKnown(t, l)
+			held := acquire(t, l, "held", lock.Options{TTL: ttl})
+			hang.Store(true)
+			for c := range others.Range {
+				_ = c.(*hookedConn).Close()
+			}
+			requireOutage(t, l)
+			requireAlive(t, held, 2*ttl)
+			requireOutageKnown(t, l)
 
-		hang.Store(false)
-		requireRecovered(t, l, "key")
-		release(t, held)
-	})
+			hang.Store(false)
+			requireRecovered(t, l, "key")
+			release(t, held)
+		})
+	}
 }
 
 func TestBadConnectionOfAnotherCallDoesNotFailAWaiter(t *testing.T) {
