@@ -200,6 +200,9 @@ func (f *fake) silence() { f.link.Silence() }
 // holdReplies lets commands run, but holds back their replies.
 func (f *fake) holdReplies() { f.link.HoldReplies() }
 
+// cut resets the connections on f.link. New connections work.
+func (f *fake) cut() { f.link.Cut() }
+
 // disconnect resets the connections on f.link, and refuses new ones.
 func (f *fake) disconnect() {
 	f.link.Refuse()

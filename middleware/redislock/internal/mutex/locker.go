@@ -312,7 +312,10 @@ func (l *Locker) scanTags(ctx context.Context, tagPrefix string, found func(tag 
 			return err
 		}
 		for _, srv := range masters {
-			if err := redislist.Scan(ctx, srv.Inspection.Scan, before+tagPrefix, after, foundName); err != nil {
+			err := srv.RetryIfClosed(srv.Inspection, func() error {
+				return redislist.Scan(ctx, srv.Inspection.Scan, before+tagPrefix, after, foundName)
+			})
+			if err != nil {
 				return fmt.Errorf("%s: %w", srv.Name, err)
 			}
 		}
@@ -340,7 +343,11 @@ func (l *Locker) readHolders(ctx context.Context, tags []string) (map[string]lis
 
 		all := make(map[string]listing.Holder)
 		for srv, batch := range batches {
-			holders, err := redislist.Read(ctx, srv.Inspection, batch, redisKeys)
+			var holders map[string]listing.Holder
+			err := srv.RetryIfClosed(srv.Inspection, func() (err error) {
+				holders, err = redislist.Read(ctx, srv.Inspection, batch, redisKeys)
+				return err
+			})
 			if err != nil {
 				srv.CheckFailover(err)
 				return nil, fmt.Errorf("%s: %w", srv.Name, err)

@@ -118,11 +118,31 @@ func (c *Call) needsRetry() bool {
 	}
 }
 
-// SendNow sends calls once, in one round trip on the reserved connections. It bypasses
+// RetryIfClosed calls send, which must use client, and repeats it if its connection was closed. With
+// TLS, an idle connection that the server has closed fails only when it is used. Each idle connection
+// allows one retry, so a lasting outage causes no additional commands.
+func (srv *Server) RetryIfClosed(client *redis.Client, send func() error) error {
+	start := time.Now()
+	idleConns := client.PoolStats().IdleConns
+
+	err := send()
+	for range idleConns {
+		if !wire.IsConnectionClosed(err) || time.Since(start) > srv.retryWindow() {
+			break
+		}
+		err = send()
+	}
+	return err
+}
+
+// SendNow sends calls in one round trip on the reserved connections. It bypasses
 // the batchers and the circuit breaker, so that nothing delays a renewal or a
 // clean-up. ctx is used only for events.
 func (srv *Server) SendNow(ctx context.Context, timeout time.Duration, calls []*Call) {
-	srv.execWithin(srv.holder, timeout, calls)
+	_ = srv.RetryIfClosed(srv.holderClient, func() error {
+		srv.execWithin(srv.holder, timeout, calls)
+		return calls[0].Err
+	})
 	srv.reportWorst(ctx, calls)
 }
 

@@ -90,7 +90,10 @@ func (srv *Server) Renew(ctx context.Context, timeout time.Duration, until time.
 
 	patience, stop := context.WithDeadline(srv.env.Lifetime, until)
 	defer stop()
-	srv.exec(patience, pool.sender, calls)
+	_ = srv.RetryIfClosed(pool.client, func() error {
+		srv.exec(patience, pool.sender, calls)
+		return calls[0].Err
+	})
 
 	if calls[0].Outcome.Replied() {
 		pool.lastReply.touch()
