@@ -9,6 +9,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/lockcore/listing"
+	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/redis/redislist"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -82,10 +83,19 @@ func (srv *server) scan(ctx context.Context, prefix string, found func(name stri
 	return nil
 }
 
-func (srv *server) scanWithTimeout(client redis.Cmdable) redislist.ScanFunc {
+func (srv *server) scanWithTimeout(client redis.UniversalClient) redislist.ScanFunc {
 	return func(ctx context.Context, cursor uint64, match string, count int64) *redis.ScanCmd {
 		cmd, err := withTimeout(ctx, srv.timeout, func(ctx context.Context) (*redis.ScanCmd, error) {
-			return client.Scan(ctx, cursor, match, count), nil
+			// A Cluster's node does not retry. With TLS, each idle connection that the server has closed fails once.
+			idleConns := client.PoolStats().IdleConns
+			cmd := client.Scan(ctx, cursor, match, count)
+			for range idleConns {
+				if !redisconn.IsClosed(cmd.Err()) {
+					break
+				}
+				cmd = client.Scan(ctx, cursor, match, count)
+			}
+			return cmd, nil
 		})
 		if err != nil {
 			return redis.NewScanCmdResult(nil, 0, err)
@@ -95,7 +105,7 @@ func (srv *server) scanWithTimeout(client redis.Cmdable) redislist.ScanFunc {
 }
 
 // shards returns a client for each Redis process that has some of the keys.
-func (srv *server) shards(ctx context.Context) (shards []redis.Cmdable, err error) {
+func (srv *server) shards(ctx context.Context) (shards []redis.UniversalClient, err error) {
 	var mu sync.Mutex
 	add := func(_ context.Context, shard *redis.Client) error {
 		mu.Lock()

@@ -2,14 +2,19 @@ package redsynclock_test
 
 import (
 	"crypto/rand"
+	"sync"
 	"testing"
+	"time"
 
 	"github.com/go-redsync/redsync/v4"
 	"github.com/go-redsync/redsync/v4/redis/goredis/v9"
+	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/inspecttest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
@@ -43,4 +48,24 @@ func TestInspectorIgnoresASharedFenceCounter(t *testing.T) {
 	hold(t, l, "{user}b")
 	require.Equal(t, lease.Fence(), inspecttest.Only(t, l, "{user}a").Fence)
 	require.Zero(t, inspecttest.Only(t, peer, "{user}a").Fence)
+}
+
+func TestInspectorSurvivesClosedConnectionsToACluster(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Shards)
+		link := store.NewLink()
+		l := open(t, []redis.UniversalClient{link.Client()})
+		hold(t, open(t, []redis.UniversalClient{store.NewLink().Client()}), "key")
+
+		// Open two connections to each node, because reloading the slots uses the first one.
+		link.Delay(0, time.Millisecond)
+		var inspections sync.WaitGroup
+		for range 2 {
+			inspections.Go(func() { _, _ = l.Inspect(t.Context(), lock.Query{}) })
+		}
+		inspections.Wait()
+
+		link.Cut() // As with TLS, each connection fails only when it is used.
+		require.Equal(t, "key", inspecttest.Only(t, l, "").Key)
+	})
 }

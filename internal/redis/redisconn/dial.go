@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"syscall"
 	"time"
 
 	"github.com/redis/go-redis/v9"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/base/lag"
 )
 
@@ -136,3 +138,10 @@ func (c failedConn) SetWriteDeadline(time.Time) error { return nil }
 // SyscallConn makes go-redis on Unix discard an idle failedConn. go-redis pools the result of a dial
 // whose caller has left, so the error would otherwise fail a command long after the outage.
 func (c failedConn) SyscallConn() (syscall.RawConn, error) { return nil, DialError{c.err} }
+
+// IsClosed reports whether err means that an open connection was closed or reset.
+func IsClosed(err error) bool {
+	netErr, isNetErr := base.As[net.Error](err)
+	broken := errors.Is(err, io.EOF) || (isNetErr && !netErr.Timeout())
+	return broken && !base.Is[DialError](err)
+}

@@ -127,7 +127,7 @@ func (srv *Server) RetryIfClosed(client *redis.Client, send func() error) error 
 
 	err := send()
 	for range idleConns {
-		if !wire.IsConnectionClosed(err) || time.Since(start) > srv.retryWindow() {
+		if !redisconn.IsClosed(err) || time.Since(start) > srv.retryWindow() {
 			break
 		}
 		err = send()

@@ -276,11 +276,6 @@ func IsUnreachable(err error) bool {
 	return closedByServer || errors.Is(err, context.DeadlineExceeded)
 }
 
-// IsConnectionClosed reports whether err means that an open connection was closed or reset.
-func IsConnectionClosed(err error) bool {
-	return IsUnreachable(err) && !IsTimeout(err) && !base.Is[redisconn.DialError](err)
-}
-
 // IsTimeout reports whether err is a network timeout.
 func IsTimeout(err error) bool {
 	netErr, ok := base.As[net.Error](err)
