@@ -76,6 +76,8 @@ func endAbort(c *gin.Context, w gin.ResponseWriter) {
 // headers, because gin.Recovery logs the headers of an aborted request, including cookies and API
 // keys.
 //
+// It also sets the status 500, because gin.Recovery can otherwise send a 200 for that panic.
+//
 // The panic continues. Otherwise outer middleware could cache the partial response or commit
 // its transaction.
 func hideHeadersOnAbort(c *gin.Context) {
@@ -91,6 +93,10 @@ func hideHeadersOnAbort(c *gin.Context) {
 			r.RemoteAddr = net.JoinHostPort(ip, "0")
 		}
 		c.Request = &r
+
+		if !c.Writer.Written() {
+			c.Status(http.StatusInternalServerError)
+		}
 	}
 	panic(p)
 }

@@ -83,15 +83,16 @@ func (req *request) panicNeedsAbort(w http.ResponseWriter, sent respwriter.Progr
 	switch {
 	case own != nil && own.HoldsOK(): // Outer recovery could end the response with a default 200.
 		return true
-	case !sent.Written(): // After http.ErrAbortHandler, gin.Recovery sends its default 200.
-		return req.panicked.deliberate && req.ownsResponse()
+	case !sent.Written(): // After http.ErrAbortHandler, net/http would close the connection without a byte.
+		return req.panicked.deliberate && req.mayReplace()
 	case req.panicked.deliberate: // Even a whole response is wrong after a rollback.
 		return !hijacked(w, sent)
 	}
 	return mayBeTruncated(w, req.r, sent)
 }
 
-// endAfterPanic replaces respond after a panic. It must run after the key has been released.
+// endAfterPanic ends the response after a panic of the handler or of an inner guard. It must run after
+// the key has been released.
 func (req *request) endAfterPanic() {
 	if req.handlerDidNotReturn() {
 		req.removeUploads()
@@ -100,13 +101,19 @@ func (req *request) endAfterPanic() {
 		return
 	}
 
-	if req.panicked.mustAbort && req.run == nil { // otherwise see abortShared
+	if req.abortIsPending() && req.run == nil { // otherwise see abortShared
 		defer req.breakConnection(req.panicked.cause) // even if the observer panics
 	}
 	cause := req.panicked.cancelled()
 	if reason := reasonFor(cause); reason != "" {
 		req.observe(req.r.Context(), lock.Denied{Key: req.key, Reason: string(reason), Wait: req.elapsed(), Err: cause})
 	}
+}
+
+// abortIsPending reports whether a panic requires an abort. An inner guard's abort counts even if
+// middleware between the guards has recovered from it.
+func (req *request) abortIsPending() bool {
+	return req.panicked.mustAbort || req.scope.abortedByInner() != nil
 }
 
 // removeUploads deletes the temporary files of a parsed form, which net/http keeps after a panic.
@@ -131,36 +138,42 @@ func (req *request) abort(cause error) {
 
 // breakConnection prevents outer middleware that recovers from a panic, as gin's does, from
 // ending a partial response normally. cause is the reason why the handler was stopped, or nil.
+//
+// Only the outermost guard replaces the response, because the client must then find all keys free.
 func (req *request) breakConnection(cause error) {
+	ctx := req.r.Context()
 	cause = cmp.Or(req.scope.abortedByInner(), cause, ErrRunFailed)
-	if shared := sharedScope(req.r.Context()); shared != nil {
-		req.leaveAbortTo(shared, cause)
-		return
+	outer, isInner := ctx.Value(scopeKey{}).(*scope)
+	mayReplace := req.mayReplace()
+
+	if mayReplace && !isInner {
+		if replaced := req.replaceUnsent(cause); replaced {
+			return
+		}
 	}
 
-	if replaced := req.replaceUnsent(cause); replaced {
-		return
+	var reached bool
+	switch {
+	case mayReplace && isInner: // If a Sharer's write failed now, the connection could close without a byte.
+		reached = respwriter.FailWritesSoon(req.client)
+	case inShared(ctx): // The Sharer can still be writing.
+		reached = respwriter.FailWrites(req.client)
+	default:
+		reached = respwriter.Abort(req.client, req.r)
 	}
-	if reached := respwriter.Abort(req.client, req.r); !reached {
-		req.guard.warnUnreachable(req.r)
-	}
-}
 
-// leaveAbortTo makes the outer guard that shares the response call abortShared. Its Sharer can still
-// be writing. If that write failed now, net/http could close the connection without a byte.
-func (req *request) leaveAbortTo(shared *scope, cause error) {
-	if reached := respwriter.FailWritesSoon(req.client); !reached {
+	if !reached {
 		req.guard.warnUnreachable(req.r)
-		return
+	} else if isInner {
+		outer.innerAbort.Store(&cause)
 	}
-	shared.innerAbort.Store(&cause)
 }
 
 // abortShared aborts a shared response after a panic or for an inner guard. It must run after the
 // Sharer has stopped writing to the client.
 func (req *request) abortShared(sent *respwriter.Writer, panicked bool) {
 	panickedInResponse := panicked && sent.Written() && !sent.Hijacked()
-	if panickedInResponse || req.panicked.mustAbort || req.scope.abortedByInner() != nil {
+	if panickedInResponse || req.abortIsPending() {
 		req.breakConnection(req.panicked.cause)
 	}
 }

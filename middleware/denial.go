@@ -189,7 +189,7 @@ func (r Reason) final() bool {
 //
 // A denial with the reason Interrupted or [Failed] can replace an aborted response. That denial
 // bypasses outer middleware, keeps only the earlier headers of CORS, and has X-Should-Retry: false.
-// The handler may have done its work, so do not write a status that invites a retry.
+// The outcome of the work is unknown, so Denial.Status replaces a status below 400, 429 and 503.
 type DenyFunc func(http.ResponseWriter, *http.Request, Denial)
 
 // ProblemJSON is the default [DenyFunc]. It writes RFC 9457 problem details with two
@@ -277,7 +277,7 @@ func (g *Guard) writeErrorEvent(w http.ResponseWriter, r *http.Request, f modela
 		return
 	}
 
-	denial := respwriter.NewBuffer(d.Status)
+	denial := respwriter.NewDenialBuffer(d.Status)
 	g.deny(denial, r, d)
 
 	failure := modelapi.Failure{Status: d.Status, Reason: string(d.Reason), Message: d.Detail, Body: denial.Body.Bytes()}

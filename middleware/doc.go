@@ -55,10 +55,10 @@
 // guard aborts the response so that the client sees an error. On HTTP/1, a denial normally replaces
 // a response of which no byte has left the server, so that browsers do not repeat the request.
 //
-// Unless the handler panics with [http.ErrAbortHandler], the guard does not abort a response that
-// has reached its Content-Length or has no body. It also delivers a complete JSON object or array
-// that the handler began after the cancellation, with a 2xx status and without a flush, unless the
-// cause was a Stop or an interrupt. It never aborts a hijacked connection.
+// A stopped handler's response is not aborted if it has reached its Content-Length, has no body, or
+// was hijacked. The guard also delivers a complete JSON object or array that the handler began after
+// the cancellation, with a 2xx status and without a flush, unless the cause was a Stop or an
+// interrupt. A panic with [http.ErrAbortHandler] aborts even a whole response.
 //
 // # Placement
 //

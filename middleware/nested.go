@@ -31,7 +31,7 @@ type scope struct {
 	// Inner guards can set these fields, possibly from other goroutines.
 	flags         atomic.Uint32                  // union of the constants below
 	pendingRecord atomic.Pointer[pending.Signal] // write that must precede the release, or nil
-	innerAbort    atomic.Pointer[error]          // cause of an abort that an inner guard has left to this one, or nil
+	innerAbort    atomic.Pointer[error]          // cause of an inner guard's abort, or nil
 }
 
 const (
@@ -219,10 +219,9 @@ func (g *Guard) mayLog(ctx context.Context) bool {
 	return g.resumer != nil && findScope(ctx, func(s *scope) bool { return s.guard.resumer != nil }) == nil
 }
 
-// sharedScope returns the scope of the guard whose Sharer delivers the response that is written
-// under ctx, or nil.
-func sharedScope(ctx context.Context) *scope {
-	return findScope(ctx, func(s *scope) bool { return s.shared })
+// inShared reports whether a Sharer delivers the response that is written under ctx.
+func inShared(ctx context.Context) bool {
+	return findScope(ctx, func(s *scope) bool { return s.shared }) != nil
 }
 
 // disconnectCancelsOuter reports whether a disconnect would cancel an outer guard. Only the outermost

@@ -15,20 +15,21 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// ownsResponse reports whether the request's context is alive, or was cancelled by an outer guard. After
-// any other cancellation, the client has left, or timeout middleware can be writing to it.
-func (req *request) ownsResponse() bool {
+// mayReplace reports whether a denial may replace the response, provided that no byte has left the server.
+func (req *request) mayReplace() bool {
+	// After any other cancellation, the client has left, or timeout middleware can be writing to it.
 	cause := context.Cause(req.r.Context())
-	return cause == nil || reasonFor(cause) != ""
+	ownsResponse := cause == nil || reasonFor(cause) != ""
+	if req.r.ProtoMajor != 1 || !ownsResponse || respwriter.HidesConnection(req.client) {
+		return false
+	}
+
+	return !req.recognizesRepeat()
 }
 
 // replaceUnsent sends a denial instead of a response of which no byte has left the server, and reports
 // whether it did. The handler may have done its work, so the denial must not invite a retry, as 503 does.
 func (req *request) replaceUnsent(cause error) bool {
-	if !req.ownsResponse() || req.recognizesRepeat() {
-		return false
-	}
-
 	d := newDenial(Failed, 0, cause)
 	if errors.Is(cause, lock.ErrInterrupted) { // Some clients repeat a PUT after 500, and undo the newer request.
 		d = newDenial(Interrupted, 0, cause)

@@ -155,20 +155,61 @@ func TestPanicAfterAnEmpty200IsReplaced(t *testing.T) {
 func TestInterruptOfAnInnerGuardIsNoServerError(t *testing.T) {
 	for feature, option := range features {
 		t.Run(feature, func(t *testing.T) {
-			var denials atomic.Int32
-			counted := middleware.WithDeny(func(w http.ResponseWriter, r *http.Request, d middleware.Denial) {
-				denials.Add(1)
-				middleware.ProblemJSON(w, r, d)
-			})
-			inner := wrap(newGuard(t, guardtest.NewLosable(), counted), steps(isInterrupted, writes("saved")))
-			srv := guarded(t, http1, newGuard(t, memlock.New(), option(), counted), inner.ServeHTTP)
+			inner := wrap(newGuard(t, guardtest.NewLosable()), steps(isInterrupted, writes("saved")))
+			srv := guarded(t, http1, newGuard(t, memlock.New(), option()), inner.ServeHTTP)
 
-			got := fetch(srv, func(r *http.Request) { r.Body = io.NopCloser(strings.NewReader("unread")) })
-			requireDenial(t, got, 409, middleware.Interrupted)
-			srv.Close() // waits for the outer guard
-			assert.EqualValues(t, 1, denials.Load())
+			requireDenial(t, fetch(srv), 409, middleware.Interrupted)
 		})
 	}
+}
+
+func TestResponseIsReplacedOnce(t *testing.T) {
+	var denials atomic.Int32
+	count := middleware.WithDeny(func(http.ResponseWriter, *http.Request, middleware.Denial) { denials.Add(1) })
+	inner := recoverAll(wrap(newGuard(t, memlock.New()), writeAndPanic))
+	srv := guarded(t, http1, newGuard(t, memlock.New(), features["join"](), count), inner.ServeHTTP)
+
+	// While the upload is unread, net/http does not notice that the connection is closed.
+	requireStatus(t, sendRaw(t, srv, "HTTP/1.1", stalledUpload), http.StatusInternalServerError)
+	srv.Close() // waits for the guard
+	assert.EqualValues(t, 1, denials.Load())
+}
+
+func TestOuterKeyIsFreeBeforeTheReplacementArrives(t *testing.T) {
+	for _, between := range []func(http.Handler) http.Handler{func(h http.Handler) http.Handler { return h }, recoverAll} {
+		for _, option := range features {
+			synctest.Test(t, func(t *testing.T) {
+				locks := memlock.New()
+				inner := between(wrap(newGuard(t, memlock.New(), option()), writeAndPanic))
+				conn := sendOverPipe(t, wrap(newGuard(t, locks), inner.ServeHTTP), "POST / HTTP/1.1", "\r\n")
+
+				requireDenial(t, readResponse(conn), 500, middleware.Failed)
+				requireFree(t, locks)
+			})
+		}
+	}
+}
+
+func TestAbortBeforeTheWriteIsLeftToRecoveryIfARepeatIsRecognized(t *testing.T) {
+	route := wrap(newGuard(t, memlock.New(), withRecords()), aborts)
+	srv := serve(t, http1, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		recoverAll(route).ServeHTTP(w, r)
+		w.WriteHeader(http.StatusBadGateway)
+	}))
+
+	assert.Equal(t, http.StatusBadGateway, mustFetch(t, srv, sitetest.Set("Idempotency-Key", "k")).StatusCode)
+}
+
+func TestFlushBetweenGuardsConfirmsNoRecognizedRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		inner := wrap(newGuard(t, guardtest.NewLosable(), withRecords()), steps(isInterrupted, writes("paid")))
+		srv := guarded(t, http1, newGuard(t, memlock.New(), features["join"]()), func(w http.ResponseWriter, r *http.Request) {
+			defer flush(w)
+			inner.ServeHTTP(w, r)
+		})
+
+		assert.Nil(t, fetch(srv, sitetest.Set("Idempotency-Key", "k")).Response)
+	})
 }
 
 func TestRecoveryBetweenGuardsHidesNoAbortFromFollowers(t *testing.T) {
@@ -218,6 +259,9 @@ func TestReplacementUsesTheDenyFunc(t *testing.T) {
 		body   string
 	}{
 		"own status": {steps(setsStatus(424), writes("sorry")), 424, "sorry"},
+		"redirect":   {steps(setsStatus(303), writes("sorry")), 500, "sorry"},
+		"always 429": {steps(setsStatus(429), writes("sorry")), 500, "sorry"},
+		"always 503": {steps(setsStatus(503), writes("sorry")), 500, "sorry"},
 		"no status":  {steps(writes("sorry")), 500, "sorry"},
 		"nothing":    {nothing, 500, ""},
 		"panic":      {panics, 500, ""},

@@ -39,7 +39,10 @@ func FailReads(w http.ResponseWriter) bool {
 	return setDeadline(w, readDeadliner.SetReadDeadline, longAgo)
 }
 
-// InTimeoutHandler reports whether the writer of [http.TimeoutHandler] hides the connection.
+// HidesConnection reports whether a wrapper keeps the server's writer private.
+func HidesConnection(w http.ResponseWriter) bool { return !is[writeDeadliner](innermost(w)) }
+
+// InTimeoutHandler reports whether that wrapper belongs to [http.TimeoutHandler].
 func InTimeoutHandler(w http.ResponseWriter) bool {
 	return reflect.TypeOf(innermost(w)).String() == "*http.timeoutWriter"
 }

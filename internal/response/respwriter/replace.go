@@ -2,6 +2,7 @@ package respwriter
 
 import (
 	"bytes"
+	"errors"
 	"io"
 	"net"
 	"net/http"
@@ -10,9 +11,9 @@ import (
 	"time"
 )
 
-// ReplaceUnsent sends another response instead of an HTTP/1 response that is still in the server's
-// buffers, and closes the connection. It reports whether it found such a response. The new response has
-// the given status, unless write sets another one. No other goroutine may use w during the call.
+// ReplaceUnsent sends a denial instead of an HTTP/1 response that is still in the server's buffers,
+// and closes the connection. It reports whether it found such a response. write writes the denial to a
+// [DenialBuffer] with the given status. No other goroutine may use w during the call.
 //
 // net/http cannot take a status back, so ReplaceUnsent writes to the connection itself.
 func ReplaceUnsent(w http.ResponseWriter, r *http.Request, status int, write func(http.ResponseWriter)) bool {
@@ -21,11 +22,11 @@ func ReplaceUnsent(w http.ResponseWriter, r *http.Request, status int, write fun
 	if conn == nil {
 		return false
 	}
-	if err := conn.SetDeadline(time.Time{}); err != nil {
-		return false // An inner guard has closed the connection.
+	if err := conn.SetDeadline(time.Time{}); errors.Is(err, net.ErrClosed) {
+		return false // The guard has already replaced the response.
 	}
 
-	replacement := NewBuffer(status)
+	replacement := NewDenialBuffer(status)
 	copyCORS(replacement.header, server.Header())
 	copyCORS(replacement.header, w.Header()) // Middleware that buffers can have its own header.
 
@@ -44,7 +45,7 @@ func copyCORS(to, from http.Header) {
 }
 
 // sendAndClose sends b as the last response on conn.
-func sendAndClose(conn net.Conn, r *http.Request, b *Buffer) {
+func sendAndClose(conn net.Conn, r *http.Request, b *DenialBuffer) {
 	defer conn.Close()
 
 	b.header.Set("Date", time.Now().UTC().Format(http.TimeFormat))
@@ -61,11 +62,13 @@ func sendAndClose(conn net.Conn, r *http.Request, b *Buffer) {
 	var encoded bytes.Buffer
 	_ = response.Write(&encoded)
 
-	_ = conn.SetDeadline(time.Now().Add(abortWait))
+	deadlineErr := conn.SetDeadline(time.Now().Add(abortWait))
 	_, _ = encoded.WriteTo(conn) // If this fails, the client sees an error too.
 
 	// Let the client close first. An unread upload would cause a reset, which can destroy the response.
-	_, _ = io.Copy(io.Discard, conn)
+	if deadlineErr == nil {
+		_, _ = io.Copy(io.Discard, conn)
+	}
 }
 
 // silentConn returns the connection of a running response of which net/http has sent no byte. It reads
@@ -104,16 +107,26 @@ func silentConn(w http.ResponseWriter) net.Conn {
 	return reflect.NewAt(rwc.Type(), rwc.Addr().UnsafePointer()).Elem().Interface().(net.Conn)
 }
 
-// A Buffer is a ResponseWriter that keeps a whole response in memory.
-type Buffer struct {
+// A DenialBuffer is a ResponseWriter that keeps a denial in memory.
+type DenialBuffer struct {
 	Body   bytes.Buffer
 	header http.Header
 	status int
 }
 
-// NewBuffer returns a Buffer with a default status.
-func NewBuffer(status int) *Buffer { return &Buffer{header: make(http.Header), status: status} }
+// NewDenialBuffer returns a DenialBuffer with a default status.
+func NewDenialBuffer(status int) *DenialBuffer {
+	return &DenialBuffer{header: make(http.Header), status: status}
+}
 
-func (b *Buffer) Header() http.Header         { return b.header }
-func (b *Buffer) WriteHeader(status int)      { b.status = status }
-func (b *Buffer) Write(p []byte) (int, error) { return b.Body.Write(p) }
+func (b *DenialBuffer) Header() http.Header         { return b.header }
+func (b *DenialBuffer) Write(p []byte) (int, error) { return b.Body.Write(p) }
+func (b *DenialBuffer) Flush()                      {}
+
+// WriteHeader ignores a status that is wrong for work with an unknown outcome.
+func (b *DenialBuffer) WriteHeader(status int) {
+	invitesRetry := status == http.StatusTooManyRequests || status == http.StatusServiceUnavailable
+	if status >= http.StatusBadRequest && !invitesRetry {
+		b.status = status
+	}
+}
