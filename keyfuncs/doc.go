@@ -15,8 +15,8 @@
 //   - Use the resource, such as an order or an account. If the resource belongs to one user,
 //     such as a session or a cart, add the user.
 //   - Take the user from your authentication, so that the client cannot choose it. Use a
-//     context value, [Bearer], or a header that your gateway sets and removes from incoming
-//     requests.
+//     context value, or a header that your gateway sets and removes from incoming requests.
+//   - Use a value that stays the same, such as a JWT's claim "sub". The token itself changes.
 //   - If the client chooses a value freely, such as a query parameter or a body field, join it
 //     with the user. Otherwise a client can block another user's key. A client can also avoid
 //     the lock by sending a new value with each request.

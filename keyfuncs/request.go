@@ -2,9 +2,11 @@ package keyfuncs
 
 import (
 	"errors"
+	"log/slog"
 	"net/http"
 	"net/url"
 	"strings"
+	"sync"
 
 	"github.com/reqlock/reqlock/internal/request/ginctx"
 )
@@ -29,7 +31,7 @@ func Header(name string) Func {
 	case "Host":
 		return Host
 	case "Authorization", "Proxy-Authorization", "Cookie":
-		return Hash(f)
+		return hashToken(canonical+" header", f)
 	}
 	return f
 }
@@ -51,10 +53,31 @@ func Host(r *http.Request) (string, error) {
 // different Authorization lines, and a token that contains a space, are ErrMalformed.
 //
 // Bearer does not verify the token. Authenticate the request first, or the client can choose
-// its key freely.
+// its key freely. The token must not change. A refreshed JWT gives its user a new key, so use a
+// claim instead. Bearer, [Cookie] and Header("Authorization") each warn about their first JWT.
 func Bearer(r *http.Request) (string, error) { return hashedBearer(r) }
 
-var hashedBearer = Hash(bearerToken)
+var hashedBearer = hashToken("bearer token", bearerToken)
+
+// hashToken is like Hash, but logs a warning for the first value that is a JWT.
+func hashToken(source string, f Func) Func {
+	var warning sync.Once
+	return Hash(func(r *http.Request) (string, error) {
+		value, err := f(r)
+		if isJWT(value) {
+			warning.Do(func() {
+				slog.Warn(`reqlock: the key comes from a JWT, so each refresh gives the user a new key: use a claim, such as "sub"`, "source", source)
+			})
+		}
+		return value, err
+	})
+}
+
+// isJWT reports whether value has three or more parts and starts with a JSON object in base64.
+func isJWT(value string) bool {
+	token := strings.TrimPrefix(value, "Bearer ")
+	return strings.HasPrefix(token, "eyJ") && strings.Count(token, ".") >= 2
+}
 
 func bearerToken(r *http.Request) (string, error) {
 	const source = "bearer token"
@@ -92,7 +115,7 @@ func splitAuthorization(value string) (scheme, token string) {
 // sign a new value at each Save, so with those libraries, lock the user or the session's ID.
 func Cookie(name string) Func {
 	mustName("Cookie", name)
-	return Hash(func(r *http.Request) (string, error) {
+	return hashToken("cookie "+name, func(r *http.Request) (string, error) {
 		var values []string
 		for _, c := range r.CookiesNamed(name) {
 			values = append(values, c.Value)
