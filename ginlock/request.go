@@ -5,9 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
+	"math"
 	"net/http"
 	"reflect"
 	"strconv"
+	"strings"
+	"sync"
 
 	"github.com/gin-gonic/gin"
 
@@ -147,10 +151,12 @@ func same(a, b any) bool {
 }
 
 // Value returns a key function for the value that an earlier handler stored with
-// c.Set(name, …), such as the authenticated user. It accepts strings, integers and types with
-// a String method. Other types are [keyfuncs.ErrMalformed]. An absent value, nil and "" are
-// [keyfuncs.ErrMissing], which often means that the guard runs before that handler. If the
-// value is a secret, wrap the function in [keyfuncs.Hash].
+// c.Set(name, …), such as the user's ID. It accepts strings, integers, a whole float64 below 2^53
+// (a number in a JWT), and types with a String method. Other values are [keyfuncs.ErrMalformed].
+// An absent value, nil and "" are [keyfuncs.ErrMissing], which often means that the guard runs
+// before that handler. If the value is a secret, wrap the function in [keyfuncs.Hash].
+//
+// An entity's text changes with its fields, so Value warns once if a struct's text has a space.
 //
 // If the request does not come from this package, the function fails, and a Guard responds
 // with 500. Value panics if the name is empty.
@@ -158,6 +164,8 @@ func Value(name string) keyfuncs.Func {
 	if name == "" {
 		panic("ginlock: Value: the name is empty")
 	}
+
+	var warning sync.Once
 	return func(r *http.Request) (string, error) {
 		values, ok := r.Context().Value(ginctx.ValuesKey{}).(*gin.Context)
 		if !ok {
@@ -168,9 +176,15 @@ func Value(name string) keyfuncs.Func {
 		text, ok := keyText(value)
 		switch {
 		case !ok:
-			return "", &keyfuncs.Error{Source: "gin value", Name: name, Err: keyfuncs.ErrMalformed, Detail: "its type makes no key"}
+			detail := fmt.Sprintf("this %s cannot be a key: store the ID as a string or an integer", kindOf(value))
+			return "", &keyfuncs.Error{Source: "gin value", Name: name, Err: keyfuncs.ErrMalformed, Detail: detail}
 		case text == "":
 			return "", &keyfuncs.Error{Source: "gin value", Name: name, Err: keyfuncs.ErrMissing}
+		case kindOf(value) == reflect.Struct && strings.Contains(text, " "):
+			warning.Do(func() {
+				slog.Warn("reqlock: the key is the text of a struct, so it can change with the struct's fields: store only the ID with c.Set",
+					"name", name, "type", fmt.Sprintf("%T", value))
+			})
 		}
 		return text, nil
 	}
@@ -178,7 +192,7 @@ func Value(name string) keyfuncs.Func {
 
 var errNotGin = errors.New("the request does not come from ginlock")
 
-// keyText converts v to a key, and reports whether its type is supported. nil becomes "".
+// keyText converts v to a key, and reports whether v is supported. nil becomes "".
 func keyText(v any) (text string, ok bool) {
 	rv := reflect.ValueOf(v)
 	nilPointer := rv.Kind() == reflect.Pointer && rv.IsNil()
@@ -196,6 +210,19 @@ func keyText(v any) (text string, ok bool) {
 		return strconv.FormatInt(rv.Int(), 10), true
 	case rv.CanUint():
 		return strconv.FormatUint(rv.Uint(), 10), true
+	case rv.Kind() == reflect.Float64 && isExactInteger(rv.Float()):
+		return strconv.FormatInt(int64(rv.Float()), 10), true
 	}
 	return "", false
+}
+
+// isExactInteger reports whether f is whole, and so small that no other integer rounds to it.
+func isExactInteger(f float64) bool { return f == math.Trunc(f) && math.Abs(f) < 1<<53 }
+
+// kindOf returns the kind of v. A pointer to a struct counts as a struct.
+func kindOf(v any) reflect.Kind {
+	if reflect.Indirect(reflect.ValueOf(v)).Kind() == reflect.Struct {
+		return reflect.Struct
+	}
+	return reflect.ValueOf(v).Kind()
 }

@@ -6,7 +6,6 @@ import (
 	"mime/multipart"
 	"net/http"
 	"net/http/httptest"
-	"net/netip"
 	"os"
 	"testing"
 	"time"
@@ -26,54 +25,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/records"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
-
-type (
-	text   string
-	number uint16
-	person struct{ id string }
-)
-
-func (p *person) String() string { return p.id }
-
-func TestValue(t *testing.T) {
-	tests := []struct {
-		name  string
-		value any
-		want  string
-		err   error
-	}{
-		{"string", "u1", "u1", nil},
-		{"named string", text("u1"), "u1", nil},
-		{"int", -7, "-7", nil},
-		{"int64", int64(1) << 62, "4611686018427387904", nil},
-		{"named uint", number(7), "7", nil},
-		{"Stringer", netip.MustParseAddr("::1"), "::1", nil},
-		{"pointer with String", &person{"u1"}, "u1", nil},
-		{"nil", nil, "", keyfuncs.ErrMissing},
-		{"nil pointer", (*person)(nil), "", keyfuncs.ErrMissing},
-		{"empty string", "", "", keyfuncs.ErrMissing},
-		{"empty Stringer", &person{}, "", keyfuncs.ErrMissing},
-		{"bool", true, "", keyfuncs.ErrMalformed},
-		{"float", 1.5, "", keyfuncs.ErrMalformed},
-		{"struct", person{"u1"}, "", keyfuncs.ErrMalformed},
-		{"slice", []string{"u1"}, "", keyfuncs.ErrMalformed},
-	}
-
-	for _, tt := range tests {
-		t.Run(tt.name, func(t *testing.T) {
-			c, _ := gin.CreateTestContext(httptest.NewRecorder())
-			c.Request = request(t, http.MethodPost, "/", "")
-			c.Set("user", tt.value)
-
-			got, err := ginlock.Value("user")(ginlock.Request(c))
-			assert.ErrorIs(t, err, tt.err)
-			assert.Equal(t, tt.want, got)
-			if tt.err != nil {
-				assert.ErrorContains(t, err, `gin value "user"`)
-			}
-		})
-	}
-}
 
 func TestUnsetValueIsMissing(t *testing.T) {
 	c, _ := gin.CreateTestContext(httptest.NewRecorder())

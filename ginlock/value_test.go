@@ -1,0 +1,154 @@
+package ginlock_test
+
+import (
+	"encoding/hex"
+	"fmt"
+	"log/slog"
+	"math"
+	"net/http"
+	"net/http/httptest"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"github.com/gin-gonic/gin"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/keyfuncs"
+)
+
+type (
+	text   string
+	number uint16
+	person struct{ id string }
+)
+
+func (p *person) String() string { return p.id }
+
+// requestOfUser returns the request that a key function receives after c.Set("user", user).
+func requestOfUser(t *testing.T, user any) *http.Request {
+	c, _ := gin.CreateTestContext(httptest.NewRecorder())
+	c.Request = request(t, http.MethodPost, "/", "")
+	c.Set("user", user)
+	return ginlock.Request(c)
+}
+
+func TestValue(t *testing.T) {
+	tests := []struct {
+		name  string
+		value any
+		want  string
+		err   error
+	}{
+		{"string", "u1", "u1", nil},
+		{"named string", text("u1"), "u1", nil},
+		{"int", -7, "-7", nil},
+		{"int64", int64(1) << 62, "4611686018427387904", nil},
+		{"named uint", number(7), "7", nil},
+		{"whole float", 42.0, "42", nil},
+		{"negative float", -7.0, "-7", nil},
+		{"largest exact float", float64(1<<53 - 1), "9007199254740991", nil},
+		{"Stringer", netip.MustParseAddr("::1"), "::1", nil},
+		{"pointer with String", &person{"u1"}, "u1", nil},
+		{"nil", nil, "", keyfuncs.ErrMissing},
+		{"nil pointer", (*person)(nil), "", keyfuncs.ErrMissing},
+		{"empty string", "", "", keyfuncs.ErrMissing},
+		{"empty Stringer", &person{}, "", keyfuncs.ErrMissing},
+	}
+
+	for _, tt := range tests {
+		t.Run(tt.name, func(t *testing.T) {
+			got, err := ginlock.Value("user")(requestOfUser(t, tt.value))
+			assert.ErrorIs(t, err, tt.err)
+			assert.Equal(t, tt.want, got)
+			if tt.err != nil {
+				assert.ErrorContains(t, err, `gin value "user"`)
+			}
+		})
+	}
+}
+
+func TestRefusedValueNamesItsKindAndTheRemedy(t *testing.T) {
+	for _, tt := range []struct {
+		value any
+		kind  string
+	}{
+		{true, "bool"},
+		{1.5, "float64"},
+		{float64(1 << 53), "float64"}, // 2^53 + 1 rounds to the same number.
+		{-float64(1 << 53), "float64"},
+		{math.Inf(1), "float64"},
+		{math.NaN(), "float64"},
+		{person{"u1"}, "struct"},
+		{&struct{ ID int }{7}, "struct"},
+		{new(string), "ptr"},
+		{map[string]any{"sub": "u1"}, "map"},
+		{[]string{"u1"}, "slice"},
+	} {
+		_, err := ginlock.Value("user")(requestOfUser(t, tt.value))
+
+		assert.ErrorIs(t, err, keyfuncs.ErrMalformed, "%#v", tt.value)
+		assert.EqualError(t, err, `keyfuncs: gin value "user": malformed: this `+tt.kind+" cannot be a key: store the ID as a string or an integer")
+	}
+}
+
+// These types have the shapes of an ORM's entity, a UUID, MongoDB's ObjectID and a named string.
+type (
+	entity   struct{ text string }
+	uuid     [16]byte
+	objectID [12]byte
+	fullName string
+)
+
+func (e entity) String() string { return e.text }
+func (u uuid) String() string {
+	return fmt.Sprintf("%x-%x-%x-%x-%x", u[:4], u[4:6], u[6:8], u[8:10], u[10:])
+}
+func (id objectID) String() string { return fmt.Sprintf("ObjectID(%q)", hex.EncodeToString(id[:])) }
+func (n fullName) String() string  { return string(n) }
+
+// captureDefaultLog collects the output of the default logger. Call it only in an isolated test.
+func captureDefaultLog() *strings.Builder {
+	var log strings.Builder
+	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
+	return &log
+}
+
+func TestEachValueWarnsOnceAboutAnEntity(t *testing.T) {
+	if testkit.Isolate(t) {
+		return
+	}
+	const row = "User(id=7, balance=100)"
+
+	for _, user := range []any{entity{row}, &entity{row}} {
+		log := captureDefaultLog()
+		keyOf := ginlock.Value("user")
+		r := requestOfUser(t, user)
+
+		key, err := keyOf(r)
+		require.NoError(t, err)
+		assert.Equal(t, row, key)
+		assert.Zero(t, testing.AllocsPerRun(100, func() { _, _ = keyOf(r) }))
+
+		assert.Equal(t, 1, strings.Count(log.String(), "level=WARN"))
+		assert.Contains(t, log.String(), "name=user")
+		assert.Contains(t, log.String(), "ginlock_test.entity")
+		assert.NotContains(t, log.String(), "balance")
+	}
+}
+
+func TestIDCausesNoWarning(t *testing.T) {
+	if testkit.Isolate(t) {
+		return
+	}
+	log := captureDefaultLog()
+
+	for _, id := range []any{uuid{1}, &uuid{1}, objectID{1}, netip.MustParseAddr("::1"), &person{"u1"}, "Ann Lee", fullName("Ann Lee")} {
+		_, err := ginlock.Value("user")(requestOfUser(t, id))
+		require.NoError(t, err)
+	}
+	assert.Empty(t, log.String())
+}
