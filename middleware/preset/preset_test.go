@@ -194,7 +194,7 @@ func TestRedsyncStorePrefix(t *testing.T) {
 	require.Equal(t, "run 2", post(pod(redsynclock.WithPrefix("shop:"), redsynclock.WithStorePrefix("shop:")), "ann", "k").Body.String())
 
 	_, err := preset.Payments(openRedsync(t, server.Client(), redsynclock.WithPrefix("shop:")), payments)
-	require.ErrorContains(t, err, "WithStorePrefix")
+	require.ErrorContains(t, err, "WithStorePrefix; pass a prefix that no other service or environment uses")
 }
 
 func TestOptionsThatDoNotFitAPresetWarn(t *testing.T) {

@@ -166,7 +166,7 @@ func WithStorePrefix(prefix string) Option {
 // pass such a Locker to replay.New or quota.New themselves.
 func (c config) openStores(clients []redis.UniversalClient, observer lock.Observer) (stores.Set, error) {
 	if c.prefix != defaultPrefix && c.storePrefix == "" {
-		return stores.Set{}, errors.New(`redsynclock: WithPrefix also needs WithStorePrefix; pass "reqlock:" to keep data that has the default prefix`)
+		return stores.Set{}, errors.New(`redsynclock: WithPrefix also needs WithStorePrefix; pass a prefix that no other service or environment uses ("reqlock:" only if this service already has data there)`)
 	}
 
 	opts := []redislock.Option{
