@@ -5,7 +5,7 @@
 // [github.com/reqlock/reqlock/middleware/preset] and pass it to [Wrap]. For a plain lock, use
 // [New]:
 //
-//	key := keyfuncs.Join(ginlock.Value("user"), keyfuncs.PathValue("session"))
+//	key := keyfuncs.Join(ginlock.Value("userID"), keyfuncs.PathValue("session"))
 //	chats := router.Group("/sessions/:session", auth)
 //	chats.POST("/messages", ginlock.New(locks, key, middleware.WithWait(3*time.Second)), chat)
 //

@@ -20,8 +20,8 @@ import (
 func ExampleNew() {
 	locks := memlock.New() // or redislock.New, to exclude other processes too
 
-	auth := func(c *gin.Context) { c.Set("user", "u1") } // your authentication
-	key := keyfuncs.Join(ginlock.Value("user"), keyfuncs.PathValue("session"))
+	auth := func(c *gin.Context) { c.Set("userID", "u1") } // your authentication
+	key := keyfuncs.Join(ginlock.Value("userID"), keyfuncs.PathValue("session"))
 
 	router := gin.New()
 	chats := router.Group("/sessions/:session", auth)
@@ -43,12 +43,12 @@ func ExampleNew_join() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	guarded := ginlock.New(locks, keyfuncs.PathValue("room"), middleware.WithJoin(sharer), middleware.WithCaller(ginlock.Value("user")))
+	guarded := ginlock.New(locks, keyfuncs.PathValue("room"), middleware.WithJoin(sharer), middleware.WithCaller(ginlock.Value("userID")))
 
 	router := gin.New()
-	rooms := router.Group("/rooms/:room", func(c *gin.Context) { c.Set("user", "u1") }) // your authentication
+	rooms := router.Group("/rooms/:room", func(c *gin.Context) { c.Set("userID", "u1") }) // your authentication
 	rooms.POST("/messages", guarded, func(c *gin.Context) {
-		c.String(http.StatusOK, "an answer to %s", c.GetString("user"))
+		c.String(http.StatusOK, "an answer to %s", c.GetString("userID"))
 	})
 
 	w := httptest.NewRecorder()

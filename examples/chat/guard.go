@@ -18,7 +18,7 @@ import (
 
 const maxAnswer = 5 * time.Minute
 
-var user = ginlock.Value("user")
+var user = ginlock.Value("userID")
 
 //go:embed index.html page.js chat.css
 var page embed.FS
@@ -57,5 +57,5 @@ func authenticate(c *gin.Context) {
 		fail(c, http.StatusUnauthorized, "please log in", nil)
 		return
 	}
-	c.Set("user", name)
+	c.Set("userID", name)
 }

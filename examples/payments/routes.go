@@ -29,7 +29,7 @@ type service struct {
 
 func (s *service) routes(cfg config, locks lock.Locker) (http.Handler, error) {
 	payments, err := preset.Payments(locks, preset.PaymentsConfig{
-		User:         ginlock.Value("user"),
+		User:         ginlock.Value("userID"),
 		Resource:     keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order")),
 		Transactions: true,
 	})
@@ -70,7 +70,7 @@ func (s *service) routes(cfg config, locks lock.Locker) (http.Handler, error) {
 func authenticate(c *gin.Context) {
 	users := map[string]string{"Bearer ann-token": "ann", "Bearer bob-token": "bob"}
 	if user, ok := users[c.GetHeader("Authorization")]; ok {
-		c.Set("user", user)
+		c.Set("userID", user)
 	} else {
 		c.AbortWithStatus(http.StatusUnauthorized)
 	}

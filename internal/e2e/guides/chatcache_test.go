@@ -56,7 +56,7 @@ func startCacheSite(t *testing.T) *cacheSite {
 // newRouter returns the routes of one pod. The body of a message has the parameters for the model.
 func (s *cacheSite) newRouter(client openai.Client) http.Handler {
 	locks := sitetest.OpenLocks(s.t, s.redis)
-	user := ginlock.Value("user")
+	user := ginlock.Value("userID")
 	limits := func(*http.Request) []quota.Limit { return []quota.Limit{monthlyRequests, monthlyTokens} }
 	budget, err := quota.For(locks, []quota.Scope{{Name: "user", Subject: user, Limits: limits}}, quota.WithTransport())
 	require.NoError(s.t, err)
@@ -84,10 +84,10 @@ func (s *cacheSite) newRouter(client openai.Client) http.Handler {
 func setUserFromToken(c *gin.Context) {
 	name := strings.TrimSuffix(strings.TrimPrefix(c.GetHeader("Authorization"), "Bearer "), "-token")
 	if id, err := strconv.Atoi(name); err == nil {
-		c.Set("user", id)
+		c.Set("userID", id)
 		return
 	}
-	c.Set("user", name)
+	c.Set("userID", name)
 }
 
 // post sends a prompt to a pod, in a new chat and with a new Idempotency-Key.

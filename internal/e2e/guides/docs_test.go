@@ -105,7 +105,7 @@ func (a *assistant) respond(c *gin.Context, params openai.ChatCompletionNewParam
 	if regenerate {
 		answer, err = a.ask(c.Request.Context(), params, send)
 	} else {
-		user := fmt.Sprint(c.MustGet("user")) // GetString would return "" for every ID that is not a string.
+		user := fmt.Sprint(c.MustGet("userID")) // GetString would return "" for every ID that is not a string.
 		answer, err = a.askCached(c.Request.Context(), user, params, send)
 	}
 
