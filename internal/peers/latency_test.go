@@ -31,9 +31,6 @@ import (
 // BenchmarkLatency measures requests with distinct keys while Redis is some milliseconds away. It
 // reports the median latency with hand-written redsync middleware, and that of each Locker as a
 // ratio to it. The three alternate in short rounds, so that a busy machine affects all of them.
-//
-// It is a check against regressions. On two cores, the ratio of both Redis Lockers is 1.06 to 1.08
-// with a delay of 1 ms, and 1.00 to 1.02 with 5 ms.
 func BenchmarkLatency(b *testing.B) {
 	server := redistest.Start(b)
 	for _, roundTrip := range []time.Duration{time.Millisecond, 5 * time.Millisecond} {
