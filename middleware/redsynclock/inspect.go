@@ -83,13 +83,17 @@ func (srv *server) scan(ctx context.Context, prefix string, found func(name stri
 	return nil
 }
 
-func (srv *server) scanWithTimeout(client redis.UniversalClient) redislist.ScanFunc {
+func (srv *server) scanWithTimeout(client redis.Cmdable) redislist.ScanFunc {
+	// The node of a Cluster does not retry. With TLS, each idle connection that the server has closed fails once.
+	var retries uint32
+	if node, ok := client.(*redis.Client); ok && node.Options().MaxRetries == 0 {
+		retries = node.PoolStats().IdleConns
+	}
+
 	return func(ctx context.Context, cursor uint64, match string, count int64) *redis.ScanCmd {
 		cmd, err := withTimeout(ctx, srv.timeout, func(ctx context.Context) (*redis.ScanCmd, error) {
-			// A Cluster's node does not retry. With TLS, each idle connection that the server has closed fails once.
-			idleConns := client.PoolStats().IdleConns
 			cmd := client.Scan(ctx, cursor, match, count)
-			for range idleConns {
+			for range retries {
 				if !redisconn.IsClosed(cmd.Err()) {
 					break
 				}
@@ -105,7 +109,7 @@ func (srv *server) scanWithTimeout(client redis.UniversalClient) redislist.ScanF
 }
 
 // shards returns a client for each Redis process that has some of the keys.
-func (srv *server) shards(ctx context.Context) (shards []redis.UniversalClient, err error) {
+func (srv *server) shards(ctx context.Context) (shards []redis.Cmdable, err error) {
 	var mu sync.Mutex
 	add := func(_ context.Context, shard *redis.Client) error {
 		mu.Lock()
