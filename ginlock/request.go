@@ -154,9 +154,8 @@ func same(a, b any) bool {
 // c.Set(name, …), such as the user's ID. It accepts strings, integers, a whole float64 below 2^53
 // (a number in a JWT), and types with a String method. Other values are [keyfuncs.ErrMalformed].
 // An absent value, nil and "" are [keyfuncs.ErrMissing], which often means that the guard runs
-// before that handler. If the value is a secret, wrap the function in [keyfuncs.Hash].
-//
-// An entity's text changes with its fields, so Value warns once if a struct's text has a space.
+// before that handler. If the value is a secret, wrap the function in [keyfuncs.Hash]. An
+// entity's text changes with its fields, so Value warns once if a struct's text has a space.
 //
 // If the request does not come from this package, the function fails, and a Guard responds
 // with 500. Value panics if the name is empty.
@@ -164,8 +163,7 @@ func Value(name string) keyfuncs.Func {
 	if name == "" {
 		panic("ginlock: Value: the name is empty")
 	}
-
-	var warning sync.Once
+	warningKey := any(name) // converted once, because that allocates
 	return func(r *http.Request) (string, error) {
 		values, ok := r.Context().Value(ginctx.ValuesKey{}).(*gin.Context)
 		if !ok {
@@ -181,15 +179,16 @@ func Value(name string) keyfuncs.Func {
 		case text == "":
 			return "", &keyfuncs.Error{Source: "gin value", Name: name, Err: keyfuncs.ErrMissing}
 		case kindOf(value) == reflect.Struct && strings.Contains(text, " "):
-			warning.Do(func() {
+			if _, warned := structWarnings.LoadOrStore(warningKey, true); !warned {
 				slog.Warn("reqlock: the key is the text of a struct, so it can change with the struct's fields: store only the ID with c.Set",
 					"name", name, "type", fmt.Sprintf("%T", value))
-			})
+			}
 		}
 		return text, nil
 	}
 }
 
+var structWarnings sync.Map // the names that have warned; a program can call Value for each request
 var errNotGin = errors.New("the request does not come from ginlock")
 
 // keyText converts v to a key, and reports whether v is supported. nil becomes "".

@@ -123,18 +123,23 @@ func TestEachValueWarnsOnceAboutAnEntity(t *testing.T) {
 	}
 	const row = "User(id=7, balance=100)"
 
-	for _, user := range []any{entity{row}, &entity{row}} {
+	for name, user := range map[string]any{"user": entity{row}, "pointer": &entity{row}} {
 		log := captureDefaultLog()
-		keyOf := ginlock.Value("user")
-		r := requestOfUser(t, user)
+		keyOf := ginlock.Value(name)
+		c, _ := gin.CreateTestContext(httptest.NewRecorder())
+		c.Request = request(t, http.MethodPost, "/", "")
+		c.Set(name, user)
+		r := ginlock.Request(c)
 
 		key, err := keyOf(r)
 		require.NoError(t, err)
 		assert.Equal(t, row, key)
 		assert.Zero(t, testing.AllocsPerRun(100, func() { _, _ = keyOf(r) }))
+		_, err = ginlock.Value(name)(r) // as in a program that builds its key function for each request
+		require.NoError(t, err)
 
 		assert.Equal(t, 1, strings.Count(log.String(), "level=WARN"))
-		assert.Contains(t, log.String(), "name=user")
+		assert.Contains(t, log.String(), "name="+name)
 		assert.Contains(t, log.String(), "ginlock_test.entity")
 		assert.NotContains(t, log.String(), "balance")
 	}

@@ -41,7 +41,7 @@ func TestEachFuncWarnsOnceAboutAJWT(t *testing.T) {
 		{"Bearer", keyfuncs.Bearer, "Authorization", "Bearer ", signedJWT},
 		{"Header", keyfuncs.Header("Authorization"), "Authorization", "", "Bearer " + signedJWT},
 		{"Cookie", keyfuncs.Cookie("token"), "Cookie", "token=", signedJWT},
-		{"encrypted Cookie", keyfuncs.Cookie("token"), "Cookie", "token=", encryptedJWT},
+		{"encrypted Cookie", keyfuncs.Cookie("sealed"), "Cookie", "sealed=", encryptedJWT},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			log := captureLog(t)
@@ -60,6 +60,18 @@ func TestEachFuncWarnsOnceAboutAJWT(t *testing.T) {
 			assert.NotContains(t, log.String(), "eyJ")
 		})
 	}
+}
+
+func TestFuncThatIsBuiltForEachRequestWarnsOnce(t *testing.T) {
+	if testkit.Isolate(t) {
+		return
+	}
+	log := captureLog(t)
+
+	for range 2 {
+		is(hashOf(signedJWT)).check(t, keyfuncs.Cookie("token"), request("Cookie", "token="+signedJWT))
+	}
+	assert.Equal(t, 1, strings.Count(log.String(), "level=WARN"))
 }
 
 func TestOpaqueTokenCausesNoWarning(t *testing.T) {

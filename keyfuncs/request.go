@@ -59,15 +59,16 @@ func Bearer(r *http.Request) (string, error) { return hashedBearer(r) }
 
 var hashedBearer = hashToken("bearer token", bearerToken)
 
-// hashToken is like Hash, but logs a warning for the first value that is a JWT.
-func hashToken(source string, f Func) Func {
-	var warning sync.Once
+var jwtWarnings sync.Map // the sources that have warned; a program can build a Func for each request
+
+// hashToken is like Hash, but logs a warning for the first JWT from source.
+func hashToken(source any, f Func) Func {
 	return Hash(func(r *http.Request) (string, error) {
 		value, err := f(r)
 		if isJWT(value) {
-			warning.Do(func() {
+			if _, warned := jwtWarnings.LoadOrStore(source, true); !warned {
 				slog.Warn(`reqlock: the key comes from a JWT, so each refresh gives the user a new key: use a claim, such as "sub"`, "source", source)
-			})
+			}
 		}
 		return value, err
 	})

@@ -79,9 +79,9 @@ func WithRequiredKey() Option {
 // 0, records no such request.
 //
 // A response is not recorded if it has Set-Cookie, Cache-Control: private or no-store, or Vary: *
-// or User-Agent, or if middleware.WithJoin could not share it; see also [WithPrivate]. A disconnect
-// cancels the handler of such a request. If it then leaves no whole response, the next request runs
-// it again.
+// or User-Agent, or if middleware.WithJoin could not share it; see also [WithPrivate]. Without
+// middleware.WithDetach, a disconnect cancels the handler of such a request. If the handler then leaves
+// no whole response, the next request runs it again.
 func WithUnkeyed(keep time.Duration) Option {
 	err := base.ErrorIf(keep < 0 || (keep > 0 && keep < time.Millisecond), "WithUnkeyed: %v: must be 0, or a millisecond or more: is the unit missing?", keep)
 	return base.Option(err, func(c *config) { c.unkeyed = keep })
