@@ -39,7 +39,7 @@ func (h redisHistory) save(ctx context.Context, chat string, messages []message)
 }
 
 func chatName(c *gin.Context) string {
-	return fmt.Sprintf("history:%q:%q", c.GetString("userID"), c.Param("chat"))
+	return fmt.Sprintf("history:%q:%q", fmt.Sprint(c.MustGet("userID")), c.Param("chat"))
 }
 
 func (s *service) listMessages(c *gin.Context) {
