@@ -138,35 +138,38 @@ func (req *request) abort(cause error) {
 
 // breakConnection prevents outer middleware that recovers from a panic, as gin's does, from
 // ending a partial response normally. cause is the reason why the handler was stopped, or nil.
-//
-// Only the outermost guard replaces the response, because the client must then find all keys free.
 func (req *request) breakConnection(cause error) {
-	ctx := req.r.Context()
 	cause = cmp.Or(req.scope.abortedByInner(), cause, ErrRunFailed)
-	outer, isInner := ctx.Value(scopeKey{}).(*scope)
-	mayReplace := req.mayReplace()
+	if reached := req.replaceOrAbort(cause); !reached {
+		req.guard.warnUnreachable(req.r)
+		return
+	}
 
-	if mayReplace && !isInner {
+	if outer := innermostScope(req.r.Context()); outer != nil {
+		outer.innerAbort.Store(&cause)
+	}
+}
+
+// replaceOrAbort reports whether it has reached the connection.
+func (req *request) replaceOrAbort(cause error) (reached bool) {
+	ctx := req.r.Context()
+	shared := inShared(ctx) // If so, the Sharer can still be writing.
+
+	if req.mayReplace() {
+		// If possible, an outer guard replaces the response, so that the client finds all keys free.
+		leaveToOuter := shared || (innermostScope(ctx) != nil && respwriter.ServerHoldsResponse(req.client))
+		if leaveToOuter { // If a write failed now, the connection would close without a byte.
+			return respwriter.FailWritesSoon(req.client)
+		}
 		if replaced := req.replaceUnsent(cause); replaced {
-			return
+			return true
 		}
 	}
 
-	var reached bool
-	switch {
-	case mayReplace && isInner: // If a Sharer's write failed now, the connection could close without a byte.
-		reached = respwriter.FailWritesSoon(req.client)
-	case inShared(ctx): // The Sharer can still be writing.
-		reached = respwriter.FailWrites(req.client)
-	default:
-		reached = respwriter.Abort(req.client, req.r)
+	if shared {
+		return respwriter.FailWrites(req.client)
 	}
-
-	if !reached {
-		req.guard.warnUnreachable(req.r)
-	} else if isInner {
-		outer.innerAbort.Store(&cause)
-	}
+	return respwriter.Abort(req.client, req.r)
 }
 
 // abortShared aborts a shared response after a panic or for an inner guard. It must run after the

@@ -110,11 +110,17 @@ func (s *scope) fallback() *fallbackLease {
 	return fallback
 }
 
+// innermostScope returns the scope of the last guard in ctx, or nil.
+func innermostScope(ctx context.Context) *scope {
+	s, _ := ctx.Value(scopeKey{}).(*scope)
+	return s
+}
+
 // findScope returns the innermost scope in ctx that matches, or nil.
 func findScope(ctx context.Context, matches func(*scope) bool) *scope {
-	s, _ := ctx.Value(scopeKey{}).(*scope)
+	s := innermostScope(ctx)
 	for s != nil && !matches(s) {
-		s, _ = s.Context.Value(scopeKey{}).(*scope)
+		s = innermostScope(&s.Context)
 	}
 	return s
 }

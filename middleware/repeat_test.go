@@ -190,6 +190,52 @@ func TestOuterKeyIsFreeBeforeTheReplacementArrives(t *testing.T) {
 	}
 }
 
+func TestMiddlewareBetweenGuardsDeliversNoAbortedResponse(t *testing.T) {
+	rows := strings.Repeat(overflow, 10)
+
+	t.Run("buffer", func(t *testing.T) {
+		inner := recoverAll(wrap(newGuard(t, memlock.New()), steps(writes(rows), panics)))
+		srv := guarded(t, http1, newGuard(t, memlock.New()), func(w http.ResponseWriter, r *http.Request) {
+			buffered := &bufferingWriter{ResponseWriter: w}
+			inner.ServeHTTP(buffered, r)
+			w.Header().Set("Content-Length", fmt.Sprint(buffered.body.Len()))
+			_, _ = buffered.body.WriteTo(w)
+		})
+
+		requireDenial(t, fetch(srv), 500, middleware.Failed)
+	})
+
+	t.Run("flush", func(t *testing.T) {
+		inner := wrap(newGuard(t, guardtest.NewLosable()), steps(writes(rows), flushes, isInterrupted, writes("[DONE]")))
+		srv := guarded(t, http1, newGuard(t, memlock.New()), func(w http.ResponseWriter, r *http.Request) {
+			defer flush(w)
+			inner.ServeHTTP(w, r)
+		})
+
+		got := fetch(srv)
+		assert.Error(t, got.Err)
+		assert.NotContains(t, got.Text, "[DONE]")
+	})
+
+	t.Run("record", func(t *testing.T) {
+		inner := recoverAll(wrap(newGuard(t, memlock.New()), writeAndPanic))
+		srv := guarded(t, http1, newGuard(t, memlock.New(), withRecords()), inner.ServeHTTP)
+
+		for range 2 {
+			requireDenial(t, fetch(srv), 500, middleware.Failed)
+		}
+	})
+}
+
+// A bufferingWriter holds the status and the body back.
+type bufferingWriter struct {
+	http.ResponseWriter
+	body bytes.Buffer
+}
+
+func (w *bufferingWriter) WriteHeader(int)             {}
+func (w *bufferingWriter) Write(p []byte) (int, error) { return w.body.Write(p) }
+
 func TestAbortBeforeTheWriteIsLeftToRecoveryIfARepeatIsRecognized(t *testing.T) {
 	route := wrap(newGuard(t, memlock.New(), withRecords()), aborts)
 	srv := serve(t, http1, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -314,6 +314,9 @@ func (req *request) storeRecord(out *outcome) {
 	if !req.wholeDespiteCause {
 		cause = cmp.Or(req.cause, cause)
 	}
+	if cause == nil && req.scope.abortedByInner() != nil { // Middleware between the guards has recovered.
+		cause = ErrRunFailed
+	}
 	unsent := req.claim.End(context.WithoutCancel(req.ctx), cause)
 	if unsent {
 		out.mustAbort = true

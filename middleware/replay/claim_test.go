@@ -268,7 +268,13 @@ func TestFailedWrites(t *testing.T) {
 			})
 
 			first := s.send(tt.changes...)
-			require.Equal(t, tt.detach > 0 || !tt.flushes, first.Err != nil, "the response must be aborted only if the handler did not see the write error")
+			if tt.flushes {
+				require.Equal(t, tt.detach > 0, first.Err != nil, "the response must be aborted only if the handler did not see the write error")
+			} else {
+				require.NoError(t, first.Err)
+				require.Equal(t, http.StatusInternalServerError, first.StatusCode)
+				require.Contains(t, first.Text, `"reason":"failed"`)
+			}
 			tt.check(s.send(tt.changes...))
 		})
 	}

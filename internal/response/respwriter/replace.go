@@ -18,7 +18,7 @@ import (
 // net/http cannot take a status back, so ReplaceUnsent writes to the connection itself.
 func ReplaceUnsent(w http.ResponseWriter, r *http.Request, status int, write func(http.ResponseWriter)) bool {
 	server := innermost(w)
-	conn := silentConn(server)
+	conn, _ := silentConn(server)
 	if conn == nil {
 		return false
 	}
@@ -33,6 +33,13 @@ func ReplaceUnsent(w http.ResponseWriter, r *http.Request, status int, write fun
 	defer sendAndClose(conn, r, replacement) // even if write panics
 	write(replacement)
 	return true
+}
+
+// ServerHoldsResponse reports whether net/http has received a status, and has sent no byte. The result is
+// false while middleware holds the status back, because that middleware could still send everything.
+func ServerHoldsResponse(w http.ResponseWriter) bool {
+	conn, hasStatus := silentConn(innermost(w))
+	return conn != nil && hasStatus
 }
 
 // copyCORS copies the headers without which a page on another origin sees a network error.
@@ -74,9 +81,9 @@ func sendAndClose(conn net.Conn, r *http.Request, b *DenialBuffer) {
 // silentConn returns the connection of a running response of which net/http has sent no byte. It reads
 // private fields, because there is no API for them. The result is nil for any other writer, and if a
 // version of Go has changed the fields.
-func silentConn(w http.ResponseWriter) net.Conn {
+func silentConn(w http.ResponseWriter) (_ net.Conn, hasStatus bool) {
 	if reflect.TypeOf(w).String() != "*http.response" {
-		return nil
+		return nil, false
 	}
 	defer func() { _ = recover() }() // reflect panics if a field is missing.
 
@@ -84,7 +91,7 @@ func silentConn(w http.ResponseWriter) net.Conn {
 	conn := response.FieldByName("conn").Elem()
 	finished := !response.FieldByName("handlerDone").IsZero() // Timeout middleware has returned to the server.
 	if finished || conn.FieldByName("hijackedv").Bool() {
-		return nil
+		return nil, false
 	}
 
 	// The body passes the response's buffer and then the connection's. When the first one is flushed or
@@ -99,12 +106,13 @@ func silentConn(w http.ResponseWriter) net.Conn {
 		// A body can contain a status line too, so also compare the sizes.
 		headerUnsent := bytes.HasPrefix(buffered, []byte("HTTP/1.")) && int64(len(buffered)) > bodyPassed
 		if !headerUnsent {
-			return nil
+			return nil, false
 		}
 	}
 
 	rwc := conn.FieldByName("rwc")
-	return reflect.NewAt(rwc.Type(), rwc.Addr().UnsafePointer()).Elem().Interface().(net.Conn)
+	silent := reflect.NewAt(rwc.Type(), rwc.Addr().UnsafePointer()).Elem().Interface().(net.Conn)
+	return silent, response.FieldByName("wroteHeader").Bool()
 }
 
 // A DenialBuffer is a ResponseWriter that keeps a denial in memory.
