@@ -1,7 +1,6 @@
 package middleware
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -113,7 +112,7 @@ func (req *request) endAfterPanic() {
 // abortIsPending reports whether a panic requires an abort. An inner guard's abort counts even if
 // middleware between the guards has recovered from it.
 func (req *request) abortIsPending() bool {
-	return req.panicked.mustAbort || req.scope.abortedByInner() != nil
+	return req.panicked.mustAbort || req.scope.has(innerAborted)
 }
 
 // removeUploads deletes the temporary files of a parsed form, which net/http keeps after a panic.
@@ -139,14 +138,19 @@ func (req *request) abort(cause error) {
 // breakConnection prevents outer middleware that recovers from a panic, as gin's does, from
 // ending a partial response normally. cause is the reason why the handler was stopped, or nil.
 func (req *request) breakConnection(cause error) {
-	cause = cmp.Or(req.scope.abortedByInner(), cause, ErrRunFailed)
+	if req.scope.has(innerInterrupted) {
+		cause = lock.ErrInterrupted
+	}
 	if reached := req.replaceOrAbort(cause); !reached {
 		req.guard.warnUnreachable(req.r)
 		return
 	}
 
 	if outer := innermostScope(req.r.Context()); outer != nil {
-		outer.innerAbort.Store(&cause)
+		outer.flags.Or(innerAborted)
+		if errors.Is(cause, lock.ErrInterrupted) {
+			outer.flags.Or(innerInterrupted)
+		}
 	}
 }
 
@@ -197,7 +201,7 @@ func (req *request) abortUnsent(ran bool) {
 	// After a disconnect or its timeout, http.TimeoutHandler sends its own response and fails the writes.
 	answeredByOuter := ran && ctx.Err() != nil && respwriter.InTimeoutHandler(req.client)
 	if !answeredByOuter {
-		req.abort(cmp.Or(context.Cause(ctx), ErrBrokenOff))
+		req.abort(context.Cause(ctx))
 	}
 }
 

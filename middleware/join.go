@@ -286,7 +286,7 @@ func (req *request) closeAtFinalEvent() {
 // leadError converts the leader's outcome to the error that the Sharer passes to followers.
 func (req *request) leadError(ctx context.Context, out outcome) error {
 	switch {
-	case req.scope.abortedByInner() != nil: // Middleware between the guards has recovered from the abort.
+	case req.scope.has(innerAborted): // Middleware between the guards has recovered from the abort.
 		return ErrBrokenOff
 	case out.denial == nil && out.ran && unanswered(req.next):
 		return ErrNotShared

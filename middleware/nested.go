@@ -31,25 +31,18 @@ type scope struct {
 	// Inner guards can set these fields, possibly from other goroutines.
 	flags         atomic.Uint32                  // union of the constants below
 	pendingRecord atomic.Pointer[pending.Signal] // write that must precede the release, or nil
-	innerAbort    atomic.Pointer[error]          // cause of an inner guard's abort, or nil
 }
 
 const (
-	innerRan      = 1 << iota // An inner guard has run its handler.
-	innerAnswered             // An inner guard has responded without its handler.
-	anyKeyed                  // A guard has an Idempotency-Key or an event ID. Only the outermost scope has this flag.
+	innerRan         = 1 << iota // An inner guard has run its handler.
+	innerAnswered                // An inner guard has responded without its handler.
+	innerAborted                 // An inner guard has aborted the response, or has left that to this guard.
+	innerInterrupted             // An interrupt has caused that abort.
+	anyKeyed                     // A guard has an Idempotency-Key or an event ID. Only the outermost scope has this flag.
 )
 
 // has reports whether a flag is set. s may be nil.
 func (s *scope) has(flag uint32) bool { return s != nil && s.flags.Load()&flag != 0 }
-
-// abortedByInner returns the cause in s.innerAbort, or nil. s may be nil.
-func (s *scope) abortedByInner() error {
-	if s == nil || s.innerAbort.Load() == nil {
-		return nil
-	}
-	return *s.innerAbort.Load()
-}
 
 // newScope returns the context that describes this guard to its features and to inner guards.
 func (req *request) newScope() *scope {
