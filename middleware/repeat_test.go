@@ -371,9 +371,9 @@ func TestNothingIsReplacedAfterAnOuterDeadline(t *testing.T) {
 func TestNextResponseOnTheConnectionIsNotReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var handlers sync.WaitGroup
-		defer handlers.Wait()
+		nextHasWritten := make(chan struct{})
 		late := recoverAll(wrap(newGuard(t, memlock.New()), func(http.ResponseWriter, *http.Request) {
-			time.Sleep(time.Second)
+			<-nextHasWritten
 			panic(http.ErrAbortHandler)
 		}))
 
@@ -384,7 +384,8 @@ func TestNextResponseOnTheConnectionIsNotReplaced(t *testing.T) {
 		})
 		mux.HandleFunc("/next", func(w http.ResponseWriter, _ *http.Request) {
 			write(w, overflow)
-			time.Sleep(2 * time.Second)
+			close(nextHasWritten)
+			handlers.Wait()
 		})
 		srv := serve(t, http1, mux)
 
