@@ -141,3 +141,11 @@ test("a program for 0.12.0", async (t) => {
     assert.deepEqual([value, requests.length], [500, 1]);
   });
 });
+
+test("a program for 0.13.0", async (t) => {
+  await t.test("a request without a valid key is not repeated", async (t) => {
+    const pay = async (client) => (await client.fetch(`${site}/pay`, post)).status;
+    const { value, requests } = await simulate(t, [json(400, { code: "no_key" })], pay, {});
+    assert.deepEqual([value, requests.length], [400, 1]);
+  });
+});

@@ -35,6 +35,7 @@ var releases = []Release{
 	{Version: "0.10.0", Commit: "ffe96a8b835423b708e14e9d907b0d0bf79cecbd"},
 	{Version: "0.11.0", Commit: "3085e54677d7e8bfc61af092983876217ee9ecc5"},
 	{Version: "0.12.0", Commit: "b4acec5b16b46498250d18672a701294e3592f3a"},
+	{Version: "0.13.0", Commit: "1990e9d201920001ad8b5adc49cd12b4b4a6638a"},
 }
 
 // Get returns the release with the given version.
