@@ -193,7 +193,7 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 
 	// Open the log before the wait for a slot, so that a client that reloads finds the request.
 	defer req.stream.close(&out) // clean-up 6
-	if !req.likelyDuplicate() || req.takesSlotFirst() {
+	if !req.likelyDuplicate() || req.decideSlotFirst() {
 		req.stream.open(req.ctx, run, req.detached)
 	}
 

@@ -68,7 +68,7 @@ type slotNeed struct {
 	ticket  *slotpool.Ticket // nil until granted
 	idle    *time.Timer      // releases the ticket after maxIdleSlot
 
-	lookedUp  bool // whether takesSlotFirst has read the record
+	lookedUp  bool // whether decideSlotFirst has read the record
 	claimable bool // result of that read
 }
 
@@ -102,7 +102,7 @@ func (req *request) takeSlot() error {
 	}
 
 	req.ctx, need.request.Lost = context.WithCancelCause(req.ctx) // the end of the lease also cancels it
-	if !req.takesSlotFirst() {
+	if !req.decideSlotFirst() {
 		return nil
 	}
 
@@ -138,10 +138,10 @@ func (req *request) confirmSlot() error {
 	return req.waitForSlot()
 }
 
-// takesSlotFirst reports whether the request waits for a slot before its claim. It does so if the
-// record store responds, and no equal request has finished since lookUp. Only the first call
-// reads the record.
-func (req *request) takesSlotFirst() bool {
+// decideSlotFirst decides whether the request waits for a slot before its claim. The request does so
+// if the record store responds, and no equal request has finished since lookUp. Only the first call
+// reads the record from that store.
+func (req *request) decideSlotFirst() bool {
 	need := req.slot
 	if need == nil {
 		return false

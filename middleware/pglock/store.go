@@ -121,6 +121,8 @@ func (s *Store) Get(ctx context.Context, id records.ID) (*records.Record, error)
 	rowID := recordID(id)
 	timeout, cancel := lag.WithTimeout(context.Background(), s.table.db.timeout)
 	defer cancel()
+
+	// Concurrent reads share one reply of limited size. A deferred record did not fit, so read it again.
 	for timeout.Err() == nil {
 		results, err := s.reads.do(ctx, rowID)
 		switch result := results[string(rowID)]; {
