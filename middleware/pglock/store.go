@@ -60,7 +60,7 @@ var _ records.Store = (*Store)(nil)
 
 // NewStore returns a Store for the database of pool. Like [New], it opens connections of its
 // own and does not wait for them, so handlers that exhaust the pool cannot prevent a response
-// from being recorded.
+// from being recorded. The pool must come from pgxpool.New or NewWithConfig, and not from New2.
 //
 // Concurrent calls share statements. Under overload, the results of finished handlers have
 // priority, and new requests get [lock.ErrUnavailable] without an outage.

@@ -16,6 +16,8 @@ import (
 	"github.com/golang-migrate/migrate/v4"
 	migratepgx "github.com/golang-migrate/migrate/v4/database/pgx/v5"
 	"github.com/golang-migrate/migrate/v4/source/iofs"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 	_ "github.com/jackc/pgx/v5/stdlib"
 	"github.com/jmoiron/sqlx"
 	_ "github.com/lib/pq"
@@ -198,4 +200,41 @@ func TestMigrationTools(t *testing.T) {
 			require.NoError(t, err)
 		})
 	}
+}
+
+func TestPoolFromNew2(t *testing.T) {
+	db := pgtest.Database(t)
+	pool, err := pgxpool.New2(t.Context(), db, pgxpool.Options{})
+	require.NoError(t, err)
+	t.Cleanup(pool.Close)
+
+	t.Run("constructors name the remedy", func(t *testing.T) {
+		const remedy = "pass a pool from pgxpool.New or NewWithConfig"
+		_, err := pglock.New(pool)
+		require.ErrorContains(t, err, remedy)
+		_, err = pglock.NewStore(pool)
+		require.ErrorContains(t, err, remedy)
+	})
+
+	t.Run("migrations and transactions work", func(t *testing.T) {
+		require.NoError(t, pglock.Migrate(t.Context(), pool))
+		locks := closing(pglock.New(pgtest.Pool(t, db)))(t)
+		recorder, err := replay.For(locks, time.Hour, replay.WithTransactions())
+		require.NoError(t, err)
+		guard := httplock.New(locks, keyfuncs.Const("k"), middleware.WithReplay(recorder))
+		pay := guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			require.NoError(t, pgx.BeginFunc(r.Context(), pool, func(tx pgx.Tx) error {
+				return replay.Save(r.Context(), pglock.Tx(tx), replay.Response{Status: http.StatusCreated})
+			}))
+			w.WriteHeader(http.StatusInternalServerError) // so that only Save can record a response
+		}))
+
+		r := httptest.NewRequest(http.MethodPost, "/pay", nil)
+		r.Header.Set("Idempotency-Key", "a")
+		pay.ServeHTTP(httptest.NewRecorder(), r)
+
+		retry := httptest.NewRecorder()
+		pay.ServeHTTP(retry, r)
+		require.Equal(t, http.StatusCreated, retry.Code)
+	})
 }
