@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/http"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/singleflight"
@@ -36,6 +38,7 @@ type Recorder struct {
 	canSave bool // whether handlers can call Save
 	lookups singleflight.Group
 	sending sending
+	warned  atomic.Bool // whether warnAboutPrefixedHeader has logged
 }
 
 type placement = stores.Placement
@@ -134,9 +137,23 @@ func (rec *Recorder) Plan(r *http.Request) (middleware.Plan, error) {
 	case key == "" && rec.keyRequired && !isRead(r.Method):
 		return middleware.Plan{}, errKeyMissing
 	case key == "":
+		rec.warnAboutPrefixedHeader(r)
 		return middleware.Plan{Records: rec.unkeyed > 0}, nil
 	default:
 		return middleware.Plan{Records: true, Key: key, Detach: rec.detach}, nil
+	}
+}
+
+// warnAboutPrefixedHeader logs the first request that has X-Idempotency-Key instead of Idempotency-Key.
+// This is not a degrade.Problem, because any client could then raise that metric in a correct set-up.
+func (rec *Recorder) warnAboutPrefixedHeader(r *http.Request) {
+	if r.Header.Get("X-Idempotency-Key") == "" {
+		return
+	}
+
+	if warned := rec.warned.Swap(true); !warned {
+		slog.WarnContext(r.Context(), "reqlock: a request has X-Idempotency-Key but no Idempotency-Key, so its retries can run "+
+			"the handler again: send Idempotency-Key, or copy the value to that header in middleware before the guard")
 	}
 }
 
