@@ -11,12 +11,14 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
@@ -316,6 +318,29 @@ func TestLateDuplicatesJoinALongAnswer(t *testing.T) {
 	for _, stream := range server.Keys("*:lock:*") {
 		assert.Less(t, server.Client().MemoryUsage(t.Context(), stream, 0).Val(), int64(2<<20))
 	}
+}
+
+// The response compresses, so the leader's process still has its start.
+func TestLatePodJoinsAfterRedisHasDiscardedTheStart(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		all, _ := servePodsInBubble(t, setup{guard: []middleware.Option{middleware.WithTTL(ttl)}}, 3)
+		leader, follower, c := all.shareInBubble()
+
+		const parts = 5
+		part := strings.Repeat("x", join.DefaultKept/(parts-1))
+		for range parts {
+			c.write(part)
+			leader.reads(part)
+			follower.reads(part)
+		}
+		time.Sleep(2 * ttl) // Redis keeps the excess for one TTL.
+
+		late := all[2].send(all[2].get("late"))
+		synctest.Wait()
+		c.end()
+		require.Equal(t, "joined", late.role())
+		assert.Equal(t, parts*len(part), len(late.whole()))
+	})
 }
 
 // documentedRights returns the ACL rights that the package comment of redislock lists.

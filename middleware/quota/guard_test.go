@@ -132,6 +132,14 @@ func TestDefaultEstimateFitsSmallLimits(t *testing.T) {
 	})
 }
 
+func TestRequestLimitDoesNotShrinkTheDefaultEstimate(t *testing.T) {
+	limits := []quota.Limit{quota.Requests(10, time.Minute), quota.Tokens(10_000, time.Minute)}
+	s := serve(t, setup{limits: limits, handler: said("10")})
+
+	a := s.get(body(`{"model":"m","messages":[{"role":"user","content":"hello"}]}`))
+	a.left(t, "8974") // Reserves 2 tokens for the prompt and 1,024 for the answer.
+}
+
 // This holds even if a follower must run its own handler, because the leader in another process
 // cannot share its response.
 func TestLimitsAreComputedOncePerRequest(t *testing.T) {

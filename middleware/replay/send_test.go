@@ -347,6 +347,24 @@ func TestStalledRetriesLeaveMemoryForOtherRequests(t *testing.T) {
 	assert.True(t, s.get(key("b"), body("other")).replayed())
 }
 
+func TestResponseLeavesMemoryAfterItsReplay(t *testing.T) {
+	t.Parallel()
+	stalled := newStalledClients()
+	limit := middleware.WithResponseMemory(1 << 20)
+	s := serve(t, setup{guard: []middleware.Option{limit}, outside: stalled.wrap, handler: sends(strings.Repeat("x", 800<<10))})
+	s.get(key("a"))
+	s.get(key("b"), body("other"))
+	s.free()
+
+	require.True(t, s.get(key("b"), body("other")).replayed())
+	guardtest.Await[lock.Replayed](t, &s.seen)
+
+	// While the memory is full, only a response that is still in memory can be replayed.
+	stalled.send(s, "a")
+	defer stalled.disconnect()
+	assert.Equal(t, http.StatusServiceUnavailable, s.get(key("b"), body("other")).StatusCode)
+}
+
 func TestEvictedRecordIsReported(t *testing.T) {
 	t.Parallel()
 	s := serve(t, setup{recorder: replay.New(nil, time.Hour, replay.WithMemory(1, replay.DefaultBytes)), handler: sends("paid")})
