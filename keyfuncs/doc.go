@@ -10,30 +10,34 @@
 //
 // # Choosing a key
 //
-// The key should name exactly the thing that two requests must not change concurrently.
+// Lock the thing that the handler checks and then changes, and give it one key everywhere. If one
+// thing has two keys, its requests overlap without any error, so [test your keys].
 //
-//   - Use the resource, such as an order or an account. If the resource belongs to one user,
-//     such as a session or a cart, add the user.
-//   - Take the user from your authentication, so that the client cannot choose it. Use a
-//     context value, or a header that your gateway sets and removes from incoming requests.
-//   - Use a value that stays the same, such as a JWT's claim "sub". The token itself changes.
-//   - If the client chooses a value freely, such as a query parameter or a body field, join it
-//     with the user. Otherwise a client can block another user's key. A client can also avoid
-//     the lock by sending a new value with each request.
-//   - Do not use [Const], [Host] or [Pattern] alone, because all users would share one lock.
-//   - Do not identify users by IP address; see [RemoteIP].
-//   - Read each value from the same place as the handler. A lock on the query's "session"
-//     protects nothing if the handler uses the "session" in the body.
-//   - Guards that share a Locker also share its keys. To separate two routes, add a namespace:
-//     Join(Const("cart"), Header("X-User-ID")).
+//   - A user's balance or cart is Join(Const("user"), user), on every route and job.
+//   - An order is Join(Const("order"), Int(PathValue("order"))). The prefix keeps order 7 and
+//     user 7 apart, because all guards of a Locker share its keys.
+//   - Something that a user names, such as a session, is Join(user, PathValue("session")).
+//     Without the user, users could block or stop each other.
+//   - Something shared, such as a coupon, a seat or stock, is
+//     Join(Const("coupon"), Fold(JSON("coupon"))). With the user, two users could both take it.
+//   - Several things need nested guards, in the same order on every route. Use [FirstOf] if one
+//     thing is optional, and [Sorted] for two of a kind.
+//
+// Keys are compared byte by byte, but a database finds the same row for "42" and "042". If a client
+// can spell an ID in several ways, wrap it in [Int], [UUID] or [Fold]. Read each value from the same
+// place as the handler: a lock on the query's "session" does not protect the "session" in the body.
+//
+// Take the user from your authentication, so that the client cannot choose it. Use a context value,
+// or a header that your gateway sets and removes from incoming requests. The value must stay the
+// same, like a JWT's claim "sub". A token or an IP address changes.
+//
+// Do not use [Const], [Host] or [Pattern] alone, because all users would share one lock.
 //
 // # Writing a Func
 //
 // Any function with the right signature is a Func. The guard calls it once per request, on the
 // request's goroutine, so it must be safe for concurrent use. It should be cheap, because it
-// runs before the lock. It must return the same key for the same user and resource in every
-// process. Keys are compared byte by byte, so the Func must normalize case, Unicode and spaces
-// if such differences do not matter.
+// runs before the lock. It must return the same key for the same thing in every process.
 //
 // If the value is absent, return an error that matches [ErrMissing]. If the value is invalid or
 // ambiguous, return one that matches [ErrMalformed]. [Error] can represent both. Clients see
@@ -62,4 +66,6 @@
 //
 // If outer middleware has read the body, these functions use the parsed form or gin's cached
 // body. Without either, the value is missing.
+//
+// [test your keys]: https://github.com/reqlock/reqlock/blob/main/docs/guides/testing.md#do-two-requests-lock-the-same-key
 package keyfuncs

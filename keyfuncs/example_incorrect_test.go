@@ -30,7 +30,7 @@ func ExampleFunc_incorrect() {
 		// WRONG: the client chooses the session, so Eve can block Ann by sending Ann's session
 		// ID.
 		{"session alone", keyfuncs.Query("session")},
-		// RIGHT: the authenticated user and the resource.
+		// RIGHT: the authenticated user and the name that this user has chosen.
 		{"user and session", keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.Query("session"))},
 	} {
 		ann, _ := c.key(fromOffice("ann", "s1"))

@@ -36,8 +36,46 @@ func ExampleJoin() {
 	// a%3Ab:c <nil>
 }
 
+func ExampleInt() {
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.Query("order")))
+
+	for _, order := range []string{"42", "042", "42abc"} {
+		fmt.Println(key(httptest.NewRequest("POST", "/pay?order="+order, nil)))
+	}
+
+	// Output:
+	// order:42 <nil>
+	// order:42 <nil>
+	//  keyfuncs: ID: malformed: expected a decimal integer
+}
+
+func ExampleUUID() {
+	payee := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.UUID(keyfuncs.Query("to")))
+
+	for _, to := range []string{"F81D4FAE-7DEC-11D0-A765-00A0C91E6BF6", "f81d4fae7dec11d0a76500a0c91e6bf6"} {
+		fmt.Println(payee(httptest.NewRequest("POST", "/transfers?to="+to, nil)))
+	}
+
+	// Output:
+	// user:f81d4fae-7dec-11d0-a765-00a0c91e6bf6 <nil>
+	// user:f81d4fae-7dec-11d0-a765-00a0c91e6bf6 <nil>
+}
+
+// All users share a coupon, so its key has no user.
+func ExampleFold() {
+	coupon := keyfuncs.Join(keyfuncs.Const("coupon"), keyfuncs.Fold(keyfuncs.JSON("coupon")))
+
+	for _, body := range []string{`{"coupon": "SALE"}`, `{"coupon": "Sale "}`} {
+		fmt.Println(coupon(httptest.NewRequest("POST", "/checkout", strings.NewReader(body))))
+	}
+
+	// Output:
+	// coupon:sale <nil>
+	// coupon:sale <nil>
+}
+
 func ExampleKey() {
-	// The key of Join(Const("order"), PathValue("order")) for order 42.
+	// The key of Join(Const("order"), Int(PathValue("order"))) for order 42.
 	fmt.Println(keyfuncs.Key("order", "42"))
 
 	// The key of a nested Join.
@@ -74,11 +112,10 @@ func ExampleFirstOf() {
 
 // The key comes from the JSON body. The handler can still read the whole body.
 func ExampleJSON() {
-	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.JSON("order.id"))
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.JSON("order.id")))
 
 	pay := func(body string) {
 		r := httptest.NewRequest("POST", "/payments", strings.NewReader(body))
-		r.Header.Set("X-User-ID", "u1")
 		k, err := key(r)
 		if err != nil {
 			fmt.Println(err)
@@ -94,7 +131,7 @@ func ExampleJSON() {
 	pay(`{"order": {"id": 42, "id": 43}}`) // ambiguous
 
 	// Output:
-	// u1:42 {"order": {"id": 42}}
+	// order:42 {"order": {"id": 42}}
 	// keyfuncs: JSON "order.id": missing
 	// keyfuncs: JSON "order.id": malformed: a key is given more than once
 }
@@ -129,16 +166,16 @@ func ExampleFunc() {
 		if !ok {
 			return "", &keyfuncs.Error{Source: "user", Err: keyfuncs.ErrMissing, Detail: "sign in first"}
 		}
-		return strings.ToLower(id), nil // our user IDs are case-insensitive
+		return id, nil
 	}
-	key := keyfuncs.Join(user, keyfuncs.Query("cart"))
+	key := keyfuncs.Join(keyfuncs.Const("user"), user)
 
-	r := httptest.NewRequest("POST", "/?cart=7", nil)
+	r := httptest.NewRequest("POST", "/checkout", nil)
 	fmt.Println(key(r))
-	r = r.WithContext(context.WithValue(r.Context(), userKey{}, "Ann"))
+	r = r.WithContext(context.WithValue(r.Context(), userKey{}, "ann"))
 	fmt.Println(key(r))
 
 	// Output:
 	//  keyfuncs: user: missing: sign in first
-	// ann:7 <nil>
+	// user:ann <nil>
 }

@@ -164,7 +164,8 @@ func Join(parts ...Func) Func {
 }
 
 // Key returns the key that [Join] gives for these values, for code that has no request. With it,
-// a job can lock the same key as a route. For a nested Join, nest the calls of Key.
+// a job can lock the same key as a route. For a nested Join, nest the calls of Key. If the route
+// uses [Int], [UUID] or [Fold], pass the value in that wrapper's spelling.
 //
 // If there are no values, or if a value is empty, Key returns "". Every Locker rejects that key.
 func Key(values ...string) string {
@@ -269,9 +270,9 @@ func (e noneOf) Error() string {
 //	first, second := keyfuncs.Sorted(payer, payee)
 //	router.POST("/transfers", ginlock.New(locks, first), ginlock.New(locks, second), transfer)
 //
-// a and b need the same prefix, so that one account always has one key. If the keys are equal, the
-// inner guard uses the outer guard's lease. If a or b fails, both functions fail, so no lock is
-// taken. For more than two keys, use lock.AcquireAll.
+// a and b need the same prefix and spelling, so that one account always has one key. If the keys
+// are equal, the inner guard uses the outer guard's lease. If a or b fails, both functions fail, so
+// no lock is taken. For more than two keys, use lock.AcquireAll.
 //
 // Do not use a sorted key for a guard with replay, because the record would then depend on the
 // payee. Sorted panics if a or b is nil.
