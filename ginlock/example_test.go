@@ -43,7 +43,8 @@ func ExampleNew_join() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	guarded := ginlock.New(locks, keyfuncs.PathValue("room"), middleware.WithJoin(sharer), middleware.WithCaller(ginlock.Value("userID")))
+	room := keyfuncs.Join(keyfuncs.Const("room"), keyfuncs.PathValue("room"))
+	guarded := ginlock.New(locks, room, middleware.WithJoin(sharer), middleware.WithCaller(ginlock.Value("userID")))
 
 	router := gin.New()
 	rooms := router.Group("/rooms/:room", func(c *gin.Context) { c.Set("userID", "u1") }) // your authentication
@@ -58,11 +59,14 @@ func ExampleNew_join() {
 }
 
 func ExampleStop() {
-	guard, err := middleware.NewGuard(memlock.New(), keyfuncs.PathValue("session"))
+	// The key has the user, so users can stop only their own requests.
+	key := keyfuncs.Join(ginlock.Value("userID"), keyfuncs.PathValue("session"))
+	guard, err := middleware.NewGuard(memlock.New(), key)
 	if err != nil {
 		log.Fatal(err)
 	}
 	router := gin.New()
+	router.Use(func(c *gin.Context) { c.Set("userID", "u1") }) // your authentication
 	router.POST("/sessions/:session/messages", ginlock.Wrap(guard), func(c *gin.Context) { <-c.Request.Context().Done() })
 	router.POST("/sessions/:session/stop", ginlock.Stop(guard))
 

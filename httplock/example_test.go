@@ -38,7 +38,8 @@ func ExampleNew() {
 
 // One Guard serves the guarded route and its stop route.
 func ExampleWrap() {
-	key := keyfuncs.PathValue("session")
+	// The key has the user, so users can stop only their own requests.
+	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
 	guard, err := middleware.NewGuard(memlock.New(), key)
 	if err != nil {
 		fmt.Println(err) // every problem with the arguments
@@ -54,14 +55,20 @@ func ExampleWrap() {
 	mux.Handle("POST /sessions/{session}/messages", httplock.Wrap(guard)(chat))
 	mux.HandleFunc("POST /sessions/{session}/stop", guard.Stop)
 
+	post := func(w http.ResponseWriter, path string) {
+		r := httptest.NewRequest(http.MethodPost, path, nil)
+		r.Header.Set("X-User-ID", "u1")
+		mux.ServeHTTP(w, r)
+	}
+
 	stopped := httptest.NewRecorder()
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		<-started
-		mux.ServeHTTP(stopped, httptest.NewRequest(http.MethodPost, "/sessions/s1/stop", nil))
+		post(stopped, "/sessions/s1/stop")
 	})
 	w := httptest.NewRecorder()
-	mux.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/sessions/s1/messages", nil))
+	post(w, "/sessions/s1/messages")
 	wg.Wait()
 	fmt.Println(stopped.Body)
 	fmt.Println(w.Code, w.Body)

@@ -6,7 +6,8 @@
 //		return err
 //	}
 //	defer locks.Close()
-//	guard, err := middleware.NewGuard(locks, keyfuncs.PathValue("order"), middleware.WithWait(time.Second))
+//	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
+//	guard, err := middleware.NewGuard(locks, key, middleware.WithWait(time.Second))
 //	if err != nil {
 //		return err
 //	}

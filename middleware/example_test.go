@@ -27,9 +27,10 @@ func ExampleWithDeny() {
 		fmt.Fprintf(w, "<p>Still working on your last message.")
 	}
 	locks := memlock.New()
-	guarded := httplock.New(locks, keyfuncs.Header("X-User-ID"), middleware.WithWait(0), middleware.WithDeny(deny))
+	key := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Header("X-User-ID"))
+	guarded := httplock.New(locks, key, middleware.WithWait(0), middleware.WithDeny(deny))
 
-	lease, err := locks.Acquire(context.Background(), "u1", lock.Options{}) // Another request holds the key.
+	lease, err := locks.Acquire(context.Background(), "user:u1", lock.Options{}) // Another request holds the key.
 	if err != nil {
 		panic(err)
 	}
@@ -44,7 +45,8 @@ func ExampleWithDeny() {
 
 // OpenAIErrors writes denials in the format that OpenAI's SDKs expect.
 func ExampleOpenAIErrors() {
-	guarded := httplock.New(memlock.New(), keyfuncs.Header("X-User-ID"), middleware.WithDeny(middleware.OpenAIErrors))
+	key := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Header("X-User-ID"))
+	guarded := httplock.New(memlock.New(), key, middleware.WithDeny(middleware.OpenAIErrors))
 	w := httptest.NewRecorder()
 	guarded(http.NotFoundHandler()).ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/v1/chat/completions", nil))
 	fmt.Println(w.Code, w.Body)
@@ -55,7 +57,7 @@ func ExampleOpenAIErrors() {
 func ExampleWithFallback() {
 	locks := unavailableLocker{} // represents a Redis Locker during an outage
 	local := memlock.New()       // shared by all guards that use locks
-	key := keyfuncs.Path         // or any other key function
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.Query("order")))
 	fenced := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		lease, _ := lock.From(r.Context())
 		fmt.Println("runs, with a fence:", lease.Fence() > 0)
@@ -66,7 +68,7 @@ func ExampleWithFallback() {
 		fmt.Println(err)
 		return
 	}
-	guard.Serve(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/orders/7", nil), fenced)
+	guard.Serve(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/pay?order=7", nil), fenced)
 	// Output: runs, with a fence: true
 }
 
@@ -108,7 +110,8 @@ func ExampleWithFingerprint() {
 		panic(err)
 	}
 
-	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithJoin(sharer), middleware.WithFingerprint(fingerprint))
+	key := keyfuncs.Join(keyfuncs.Const("report"), account)
+	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithFingerprint(fingerprint))
 	report := guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		name, _ := account(r)
 		fmt.Fprintf(w, "the report of %s", name)

@@ -21,9 +21,10 @@ func main() {
 	}
 	defer locks.Close()
 
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
 	router := gin.Default()
 	router.Use(ginlock.QuietAborts()) // a response that the guard aborts is not a crash
-	router.Use(ginlock.New(locks, keyfuncs.PathValue("order"),
+	router.Use(ginlock.New(locks, key,
 		middleware.WithWait(time.Second),
 		middleware.WithDetach(time.Minute))) // a disconnect does not cancel a running payment
 	router.POST("/orders/:order/pay", func(c *gin.Context) {

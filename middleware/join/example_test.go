@@ -24,7 +24,8 @@ func ExampleFor() {
 	}
 
 	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
-	guarded := httplock.New(locks, user, middleware.WithJoin(sharer), middleware.WithCaller(user))
+	key := keyfuncs.Join(keyfuncs.Const("user"), user)
+	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user))
 
 	finish := make(chan struct{})
 	server := httptest.NewServer(guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -36,7 +36,7 @@ func ExampleDo() {
 func ExampleAcquireAll() {
 	ctx := context.Background()
 	locks := memlock.New() // or any other Locker
-	leases, err := lock.AcquireAll(ctx, locks, []string{"account:9", "account:4"}, lock.Options{})
+	leases, err := lock.AcquireAll(ctx, locks, []string{"user:9", "user:4"}, lock.Options{})
 	if err != nil {
 		fmt.Println(err)
 		return
@@ -49,7 +49,7 @@ func ExampleAcquireAll() {
 	work := leases[len(leases)-1].Context() // cancelled when any of the leases ends
 	fmt.Println(work.Err())
 	// Output:
-	// account:4
-	// account:9
+	// user:4
+	// user:9
 	// <nil>
 }

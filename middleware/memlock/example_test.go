@@ -13,18 +13,18 @@ func Example() {
 	ctx := context.Background()
 	locks := memlock.New()
 
-	first, err := locks.Acquire(ctx, "alice", lock.Options{})
+	first, err := locks.Acquire(ctx, "user:7", lock.Options{})
 	if err != nil {
 		fmt.Println(err)
 		return
 	}
-	_, err = locks.Acquire(ctx, "alice", lock.Options{}) // one try
+	_, err = locks.Acquire(ctx, "user:7", lock.Options{}) // one try
 	fmt.Println(errors.Is(err, lock.ErrBusy), err)
 
 	_ = first.Release(ctx)
 	fmt.Println(context.Cause(first.Context()))
 
-	second, err := locks.Acquire(ctx, "alice", lock.Options{})
+	second, err := locks.Acquire(ctx, "user:7", lock.Options{})
 	if err != nil {
 		fmt.Println(err)
 		return

@@ -2,7 +2,8 @@
 // one process. It does not exclude other processes.
 //
 //	locks := memlock.New()
-//	guarded := httplock.New(locks, keyfuncs.Header("X-User-ID"))
+//	key := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Header("X-User-ID"))
+//	guarded := httplock.New(locks, key)
 //
 // The presets and the For constructors of join, replay, resume and quota accept this Locker,
 // and then keep their data in memory too.

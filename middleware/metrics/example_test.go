@@ -19,11 +19,12 @@ import (
 func Example() {
 	m, registry := metrics.New(), prometheus.NewRegistry()
 	registry.MustRegister(m)
-	guarded := httplock.New(memlock.New(), keyfuncs.PathValue("id"), middleware.WithObserver(m.Observer(nil)))
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
+	guarded := httplock.New(memlock.New(), key, middleware.WithObserver(m.Observer(nil)))
 
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
-	mux.Handle("POST /orders/{id}", guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	mux.Handle("POST /orders/{order}", guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, "paid")
 	})))
 
@@ -35,5 +36,5 @@ func Example() {
 			fmt.Print(line)
 		}
 	}
-	// Output: reqlock_requests_total{outcome="served",route="POST /orders/{id}"} 1
+	// Output: reqlock_requests_total{outcome="served",route="POST /orders/{order}"} 1
 }

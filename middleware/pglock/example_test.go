@@ -22,7 +22,7 @@ import (
 // Idempotency-Key gets that response. The unique order rejects a request with a new Idempotency-Key.
 // The server needs a database in DATABASE_URL with this table:
 //
-//	CREATE TABLE charges (id bigserial PRIMARY KEY, order_id text NOT NULL UNIQUE);
+//	CREATE TABLE charges (id bigserial PRIMARY KEY, order_id bigint NOT NULL UNIQUE);
 func Example() {
 	ctx := context.Background()
 	pool, err := pgxpool.New(ctx, os.Getenv("DATABASE_URL"))
@@ -64,7 +64,8 @@ func Example() {
 		return saved, tx.Commit(context.WithoutCancel(ctx)) // a cancelled COMMIT does not wait for a standby
 	}
 
-	guarded := httplock.New(locks, keyfuncs.PathValue("order"), middleware.WithReplay(recorder))
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
+	guarded := httplock.New(locks, key, middleware.WithReplay(recorder))
 	http.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		saved, err := charge(r.Context(), r.PathValue("order"))
 		switch {

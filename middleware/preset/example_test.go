@@ -17,7 +17,8 @@ import (
 func ExampleChat() {
 	locks := memlock.New()        // in production: redislock.New
 	user := keyfuncs.Const("ann") // in production: the authenticated user
-	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: keyfuncs.PathValue("chat")})
+	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
+	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -49,7 +50,8 @@ func ExampleChat() {
 func ExamplePayments() {
 	locks := memlock.New()        // in production: pglock.New, redislock.New or redsynclock.New
 	user := keyfuncs.Const("ann") // in production: the authenticated user
-	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: keyfuncs.PathValue("order")})
+	order := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
+	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: order})
 	if err != nil {
 		log.Fatal(err)
 	}

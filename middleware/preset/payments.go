@@ -14,7 +14,7 @@ import (
 // PaymentsConfig configures [Payments].
 type PaymentsConfig struct {
 	// User returns the authenticated user. Resource returns the thing that is paid for, with a
-	// constant prefix: keyfuncs.Join(keyfuncs.Const("order"), orderID). Both are required.
+	// constant prefix: keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(orderID)). Both are required.
 	User, Resource keyfuncs.Func
 
 	// Transactions declares that the handler calls replay.Save in its database transaction. The

@@ -30,7 +30,8 @@ func ExampleFor() {
 		log.Fatal(err)
 	}
 
-	guarded := httplock.New(locks, keyfuncs.Header("X-User"), middleware.WithQuota(budget))
+	key := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Header("X-User"))
+	guarded := httplock.New(locks, key, middleware.WithQuota(budget))
 	model := guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, `{"usage":{"prompt_tokens":1000,"completion_tokens":200}}`)
 	}))
@@ -63,7 +64,8 @@ func ExampleTransport() {
 	}
 
 	client := &http.Client{Transport: quota.Transport(nil)} // In a real service, give this client to the SDK.
-	chat := httplock.New(locks, user, middleware.WithQuota(budget))(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	key := keyfuncs.Join(keyfuncs.Const("user"), user)
+	chat := httplock.New(locks, key, middleware.WithQuota(budget))(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		// The request's context leads the transport to the user's budget.
 		call, err := http.NewRequestWithContext(r.Context(), http.MethodPost, provider.URL+"/v1/chat/completions",
 			strings.NewReader(`{"model":"large","messages":[{"role":"user","content":"Hi"}]}`))

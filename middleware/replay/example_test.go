@@ -21,14 +21,15 @@ func ExampleFor() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithReplay(recorder))
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.Query("order")))
+	guarded := httplock.New(locks, key, middleware.WithReplay(recorder))
 	pay := guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Println("charging the card")
 		w.WriteHeader(http.StatusCreated)
 	}))
 
 	for range 2 {
-		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/orders/42", nil)
+		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/pay?order=42", nil)
 		r.Header.Set("Idempotency-Key", "8e03978e")
 		pay.ServeHTTP(w, r)
 		fmt.Println(w.Code, w.Header()[replay.ReplayedHeader])
@@ -47,7 +48,8 @@ func ExampleRecorder_Resolve() {
 	}
 
 	var operationID string // in production: from the log
-	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithReplay(recorder))
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.Query("order")))
+	guarded := httplock.New(locks, key, middleware.WithReplay(recorder))
 	pay := guarded(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		operationID, _ = replay.OperationID(r.Context())
 		panic("a bug after the call to the provider")
@@ -55,7 +57,7 @@ func ExampleRecorder_Resolve() {
 
 	post := func() {
 		defer func() { _ = recover() }()
-		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/orders/42", nil)
+		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/pay?order=42", nil)
 		r.Header.Set("Idempotency-Key", "8e03978e")
 		pay.ServeHTTP(w, r)
 		fmt.Println(w.Code)
@@ -65,8 +67,8 @@ func ExampleRecorder_Resolve() {
 	post()
 
 	// The provider confirms the charge.
-	fmt.Println(recorder.State(ctx, locks, "/orders/42", operationID))
-	if err := recorder.Resolve(ctx, locks, "/orders/42", operationID, replay.Response{Status: http.StatusCreated}); err != nil {
+	fmt.Println(recorder.State(ctx, locks, "order:42", operationID))
+	if err := recorder.Resolve(ctx, locks, "order:42", operationID, replay.Response{Status: http.StatusCreated}); err != nil {
 		log.Fatal(err)
 	}
 	post()

@@ -22,7 +22,7 @@ func ExampleFor() {
 		log.Fatal(err)
 	}
 	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
-	key := keyfuncs.Join(user, keyfuncs.PathValue("chat"))
+	key := keyfuncs.Join(user, keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat")))
 	guard, err := middleware.NewGuard(locks, key, middleware.WithResume(streams, user))
 	if err != nil {
 		log.Fatal(err)

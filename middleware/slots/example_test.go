@@ -23,7 +23,8 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	guard, err := middleware.NewGuard(locks, keyfuncs.Path, middleware.WithSlots(pool, keyfuncs.Header("X-Team")))
+	key := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Header("X-User-ID"))
+	guard, err := middleware.NewGuard(locks, key, middleware.WithSlots(pool, keyfuncs.Header("X-Team")))
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -32,7 +33,8 @@ func Example() {
 		fmt.Fprint(w, "an answer")
 	}))
 	ask := func() int {
-		w, r := httptest.NewRecorder(), httptest.NewRequest("POST", "/chats/1", nil)
+		w, r := httptest.NewRecorder(), httptest.NewRequest("POST", "/ask", nil)
+		r.Header.Set("X-User-ID", "ann")
 		r.Header.Set("X-Team", "support")
 		handler.ServeHTTP(w, r)
 		return w.Code

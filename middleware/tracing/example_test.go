@@ -24,14 +24,15 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	guarded := httplock.New(locks, keyfuncs.Path,
-		middleware.WithObserver(tracing.Observer(nil)), middleware.WithSlots(pool, keyfuncs.RemoteIP()))
+	user := keyfuncs.Const("ann") // in production: the authenticated user
+	guarded := httplock.New(locks, keyfuncs.Join(keyfuncs.Const("user"), user),
+		middleware.WithObserver(tracing.Observer(nil)), middleware.WithSlots(pool, user))
 	handler := guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "an answer") }))
 
 	// In a service, outer middleware such as otelhttp starts the request's span.
 	spans := tracetest.NewSpanRecorder()
 	ctx, span := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans)).Tracer("chat").Start(context.Background(), "request")
-	handler.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, "POST", "/chats/1", nil))
+	handler.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, "POST", "/ask", nil))
 	span.End()
 
 	for _, s := range spans.Ended() {

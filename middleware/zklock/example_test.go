@@ -18,7 +18,8 @@ func ExampleNew() {
 	}
 	defer locks.Close()
 
-	guarded := httplock.New(locks, keyfuncs.PathValue("order"))
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
+	guarded := httplock.New(locks, key)
 	mux := http.NewServeMux()
 	mux.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintln(w, "paid", r.PathValue("order"))

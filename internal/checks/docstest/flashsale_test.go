@@ -29,7 +29,7 @@ import (
 
 func flashSale(locks lock.Locker, buy http.HandlerFunc) http.Handler {
 	mux := http.NewServeMux()
-	item := keyfuncs.Join(keyfuncs.Const("item"), keyfuncs.PathValue("item"))
+	item := keyfuncs.Join(keyfuncs.Const("item"), keyfuncs.Int(keyfuncs.PathValue("item")))
 	guarded := httplock.New(locks, item,
 		middleware.WithWait(30*time.Second),
 		middleware.WithMaxQueue(300),
@@ -79,7 +79,8 @@ func TestFlashSaleSellsExactlyItsStock(t *testing.T) {
 			for buyer := range buyers {
 				crowd.Go(func() {
 					pod := pods[buyer%len(pods)]
-					answer := sitetest.Post(pod.Client(), pod.URL+"/items/urn:shop:7/buy")
+					item := []string{"7", "07", "+7"}[buyer%3]
+					answer := sitetest.Post(pod.Client(), pod.URL+"/items/"+item+"/buy")
 					if !assert.NoError(t, answer.Err) {
 						return
 					}

@@ -41,7 +41,7 @@ var rowChecks = map[string]func(t *testing.T, s comparedService, cell string){
 }
 
 func TestComparisonOfGuardsIsTrue(t *testing.T) {
-	header, rows := readTable(t, "../../../docs/how-it-works.md")
+	header, rows := firstTable(t, read(t, "../../../docs/how-it-works.md"))
 	require.Len(t, rows, len(rowChecks))
 
 	for _, row := range rows {
@@ -237,9 +237,9 @@ func checkOutage(t *testing.T, s comparedService, cell string) {
 	assert.Equal(t, cell, fmt.Sprintf("%d within %.0f s", answer.StatusCode, math.Ceil(time.Since(start).Seconds())))
 }
 
-// readTable returns the cells of the first table of a page, without backticks.
-func readTable(t *testing.T, page string) (header []string, rows [][]string) {
-	for line := range strings.Lines(read(t, page)) {
+// firstTable returns the cells of the first table in text, without backticks.
+func firstTable(t *testing.T, text string) (header []string, rows [][]string) {
+	for line := range strings.Lines(text) {
 		if len(rows) > 0 && line == "\n" {
 			break
 		}
@@ -254,7 +254,7 @@ func readTable(t *testing.T, page string) (header []string, rows [][]string) {
 		rows = append(rows, row)
 	}
 
-	require.NotEmpty(t, rows, "%s has no table", page)
+	require.NotEmpty(t, rows, "the text has no table")
 	return rows[0], rows[1:]
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"net/http"
+	"strconv"
 	"sync"
 	"time"
 
@@ -23,17 +24,17 @@ func reindexJob(ctx context.Context, locks lock.Locker, reindex func(context.Con
 
 type shop struct {
 	locks      lock.Locker
-	sendParcel func(ctx context.Context, order string) error
+	sendParcel func(ctx context.Context, order int64) error
 }
 
-func (s *shop) ship(ctx context.Context, order string) error {
-	key := keyfuncs.Key("order", order)
+func (s *shop) ship(ctx context.Context, order int64) error {
+	key := keyfuncs.Key("order", strconv.FormatInt(order, 10))
 	return lock.Do(ctx, s.locks, key, lock.Options{Wait: time.Minute}, func(ctx context.Context) error {
 		return s.sendParcel(ctx, order) // loads the order, and skips it if it is shipped
 	})
 }
 
-func (s *shop) shipNightly(ctx context.Context, orders []string) error {
+func (s *shop) shipNightly(ctx context.Context, orders []int64) error {
 	for _, order := range orders {
 		if err := ctx.Err(); err != nil {
 			return err // SIGTERM stops the job only between two orders.
@@ -47,7 +48,7 @@ func (s *shop) shipNightly(ctx context.Context, orders []string) error {
 
 func shipRoute(locks lock.Locker, shipHandler http.HandlerFunc) http.Handler {
 	mux := http.NewServeMux()
-	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
 	guarded := httplock.New(locks, key, middleware.WithDetach(time.Minute))
 	mux.Handle("POST /orders/{order}/ship", guarded(shipHandler))
 	return mux

@@ -23,10 +23,7 @@ import (
 
 // This file runs the code of docs/guides/jobs.md.
 
-const (
-	orderWithColons = "urn:shop:42"
-	shipRequest     = "POST /orders/" + orderWithColons + "/ship"
-)
+const shipRequest = "POST /orders/042/ship"
 
 func TestJobsRunOneAfterAnother(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -58,8 +55,8 @@ func TestRetryAfterADisconnectShipsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var parcel twoWrites
 		s := &shop{locks: memlock.New()}
-		s.sendParcel = func(ctx context.Context, _ string) error { return parcel.runUnlessDone(ctx) }
-		route := shipRoute(s.locks, func(_ http.ResponseWriter, r *http.Request) { _ = s.ship(r.Context(), r.PathValue("order")) })
+		s.sendParcel = func(ctx context.Context, _ int64) error { return parcel.runUnlessDone(ctx) }
+		route := shipRoute(s.locks, func(_ http.ResponseWriter, r *http.Request) { _ = s.ship(r.Context(), 42) })
 
 		disconnectAndRetry(t, route, shipRequest)
 		parcel.assertRuns(t, 1)
@@ -70,9 +67,9 @@ func TestSIGTERMStopsTheNightlyJobBetweenOrders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var parcels twoWrites
 		s := &shop{locks: memlock.New()}
-		s.sendParcel = func(ctx context.Context, _ string) error { return parcels.run(ctx) }
+		s.sendParcel = func(ctx context.Context, _ int64) error { return parcels.run(ctx) }
 
-		assert.ErrorIs(t, s.shipNightly(cancelledBetweenWrites(t), []string{"1", "2"}), context.Canceled)
+		assert.ErrorIs(t, s.shipNightly(cancelledBetweenWrites(t), []int64{1, 2}), context.Canceled)
 		parcels.assertRuns(t, 1)
 	})
 }
@@ -81,19 +78,18 @@ func TestHandlerAndJobLockTheSameKey(t *testing.T) {
 	server := redistest.Start(t)
 	otherPod := sitetest.OpenLocks(t, server)
 	s := &shop{locks: sitetest.OpenLocks(t, server)}
-	s.sendParcel = func(context.Context, string) error {
-		_, err := otherPod.Acquire(t.Context(), "order:urn%3Ashop%3A42", lock.Options{})
+	s.sendParcel = func(context.Context, int64) error {
+		_, err := otherPod.Acquire(t.Context(), "order:42", lock.Options{})
 		assert.ErrorIs(t, err, lock.ErrBusy)
 		return nil
 	}
 	route := shipRoute(s.locks, func(w http.ResponseWriter, r *http.Request) {
-		assert.NoError(t, s.ship(r.Context(), r.PathValue("order")))
+		assert.NoError(t, s.ship(r.Context(), 42))
 		writeKey(w, r)
 	})
 
-	assert.Equal(t, "order:urn%3Ashop%3A42", call(route, shipRequest).Body.String())
-	assert.NoError(t, s.ship(t.Context(), orderWithColons))
-	assert.Error(t, s.ship(t.Context(), ""))
+	assert.Equal(t, "order:42", call(route, shipRequest).Body.String())
+	assert.NoError(t, s.ship(t.Context(), 42))
 }
 
 func TestJobBuildsTheKeyOfAChat(t *testing.T) {

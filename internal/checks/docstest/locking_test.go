@@ -77,7 +77,7 @@ func TestTableOfKeyFunctionsIsTrue(t *testing.T) {
 		{keyfuncs.Hash(keyfuncs.Header("X-API-Key")), "2bb80d…", sitetest.Set("X-API-Key", "secret")},
 		{keyfuncs.RemoteIP(), "192.0.2.1", asAnn},
 		{keyfuncs.Path, "/orders/42", asAnn},
-		{keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order")), "order:42", asAnn},
+		{keyfuncs.Join(keyfuncs.Const("user"), ginlock.Value("userID")), "user:ann", asAnn},
 		{keyfuncs.FirstOf(keyfuncs.Header("X-Session"), keyfuncs.Query("session")), "s1", asAnn},
 	}
 
@@ -91,7 +91,8 @@ func TestTableOfKeyFunctionsIsTrue(t *testing.T) {
 	}
 
 	source := read(t, "locking_test.go")
-	_, rows := readTable(t, "../../../docs/guides/locking.md")
+	_, sources, _ := strings.Cut(read(t, "../../../docs/guides/locking.md"), "read a value from the request:")
+	_, rows := firstTable(t, sources)
 	require.Len(t, rows, len(cases))
 	for _, row := range rows {
 		assert.True(t, strings.Contains(source, fmt.Sprintf("{%s, %q,", row[1], row[2])), "no case for the row %q", row)

@@ -22,6 +22,7 @@ import (
 // TestMetricsSetUp runs the code of docs/operation/metrics.md.
 func TestMetricsSetUp(t *testing.T) {
 	rdb, mux, pay, log := redistest.Start(t).Client(), http.NewServeMux(), http.NotFoundHandler(), t
+	key := keyfuncs.Const("order")
 
 	m := metrics.New()
 	prometheus.MustRegister(m)
@@ -32,19 +33,19 @@ func TestMetricsSetUp(t *testing.T) {
 		log.Fatal(err)
 	}
 	defer locks.Close()
-	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithObserver(observe))
-	mux.Handle("POST /orders/{id}/pay", guarded(pay))
+	guarded := httplock.New(locks, key, middleware.WithObserver(observe))
+	mux.Handle("POST /orders/{order}/pay", guarded(pay))
 	mux.Handle("GET /metrics", promhttp.Handler())
 
 	defer prometheus.Unregister(m)
-	mux.Handle("POST /traced", tracedGuard(locks, observe)(pay))
-	for path, route := range map[string]string{"/orders/7/pay": "POST /orders/{id}/pay", "/traced": "POST /traced"} {
+	mux.Handle("POST /traced", tracedGuard(locks, key, observe)(pay))
+	for path, route := range map[string]string{"/orders/7/pay": "POST /orders/{order}/pay", "/traced": "POST /traced"} {
 		mux.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("POST", path, nil))
 		require.HTTPBodyContains(t, mux.ServeHTTP, "GET", "/metrics", nil, `reqlock_requests_total{outcome="served",route="`+route+`"} 1`)
 	}
 }
 
-func tracedGuard(locks lock.Locker, observe lock.Observer) func(http.Handler) http.Handler {
-	guarded := httplock.New(locks, keyfuncs.Path, middleware.WithObserver(tracing.Observer(observe)))
+func tracedGuard(locks lock.Locker, key keyfuncs.Func, observe lock.Observer) func(http.Handler) http.Handler {
+	guarded := httplock.New(locks, key, middleware.WithObserver(tracing.Observer(observe)))
 	return guarded
 }

@@ -34,7 +34,7 @@ func TestReadmeKeyHasTheUserAndTheSession(t *testing.T) {
 }
 
 func _(router *gin.Engine, locks lock.Locker, authenticate, pay gin.HandlerFunc) error {
-	order := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
+	order := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
 	config := preset.PaymentsConfig{User: ginlock.Value("userID"), Resource: order}
 	guard, err := preset.Payments(locks, config)
 	if err != nil {

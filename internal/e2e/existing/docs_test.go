@@ -3,6 +3,7 @@ package existing_test
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"database/sql"
 	"encoding/json"
 	"errors"
@@ -10,9 +11,12 @@ import (
 	"log/slog"
 	"maps"
 	"net/http"
+	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
 	"slices"
+	"strings"
+	"testing"
 	"time"
 
 	"connectrpc.com/connect"
@@ -20,6 +24,7 @@ import (
 	"github.com/gin-gonic/gin"
 	"github.com/gorilla/mux"
 	"github.com/gorilla/sessions"
+	"github.com/stretchr/testify/assert"
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
@@ -27,16 +32,17 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/quota"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 // This file holds the recipes that migration.md and locking.md in docs/guides show, and those for sessions,
-// gorilla/mux and ConnectRPC in docs/reference/routers.md.
+// gorilla/mux and ConnectRPC in docs/reference/routers.md. It ends with the test of keys in docs/guides/testing.md.
 
 func addPayment(mux *http.ServeMux, locks lock.Locker, s *shop) {
-	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
 	guarded := httplock.New(locks, key, middleware.WithWait(30*time.Second), middleware.WithDetach(time.Minute))
 	mux.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(s.pay)))
 }
@@ -81,25 +87,26 @@ func addCheckout(router *gin.Engine, locks lock.Locker, currentUser func(*gin.Co
 		c.Set("userID", u.ID)
 	}
 	user := ginlock.Value("userID")
-	key := keyfuncs.Join(keyfuncs.Const("user"), user) // All guards of a Locker share its keys.
+	key := keyfuncs.Join(keyfuncs.Const("user"), user)
 	router.POST("/checkout", identify, ginlock.New(locks, key, middleware.WithDetach(time.Minute)), checkout)
 }
 
-func addBookings(router *gin.Engine, locks lock.Locker, key keyfuncs.Func, book gin.HandlerFunc) {
-	desk := keyfuncs.Join(keyfuncs.Const("desk"), keyfuncs.PathValue("desk"))
+func addCouponCheckout(router *gin.Engine, locks lock.Locker, key keyfuncs.Func, identify, checkout gin.HandlerFunc) {
+	coupon := keyfuncs.Join(keyfuncs.Const("coupon"), keyfuncs.Fold(keyfuncs.JSON("coupon")))
 	lockUser := ginlock.New(locks, key, middleware.WithDetach(time.Minute)) // The option belongs on the outer guard.
-	router.POST("/desks/:desk/bookings", lockUser, ginlock.New(locks, desk), book)
+	lockCoupon := ginlock.New(locks, keyfuncs.FirstOf(coupon, key))
+	router.POST("/checkout", identify, lockUser, lockCoupon, checkout)
 }
 
-func addTransfers(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, transfer, rewriteBalances gin.HandlerFunc) error {
+func addTransfers(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, transfer, rewriteBalances gin.HandlerFunc) error {
 	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: keyfuncs.Join(keyfuncs.Const("transfer"), user)})
 	if err != nil {
 		return err
 	}
-	router.POST("/payments", ginlock.Wrap(guard), transfer)
+	router.POST("/payments", ginlock.Wrap(guard), ginlock.New(locks, key), transfer)
 
-	account := keyfuncs.Const("account")
-	first, second := keyfuncs.Sorted(keyfuncs.Join(account, user), keyfuncs.Join(account, keyfuncs.JSON("to")))
+	payee := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.UUID(keyfuncs.JSON("to"))) // or keyfuncs.Int
+	first, second := keyfuncs.Sorted(key, payee)
 	router.POST("/transfers", ginlock.Wrap(guard), ginlock.New(locks, first), ginlock.New(locks, second), rewriteBalances)
 	return nil
 }
@@ -149,7 +156,7 @@ func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer g
 	if err != nil {
 		return err
 	}
-	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
+	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat")) // Wrap a number in Int, and a UUID in UUID.
 	guarded := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user))
 	router.POST("/chats/:chat/messages", guarded, answer)
 	return nil
@@ -192,7 +199,8 @@ func sessionIDKey(store sessions.Store) keyfuncs.Func {
 
 func addGorillaRoute(router *mux.Router, locks lock.Locker, pay http.Handler) {
 	order := func(r *http.Request) (string, error) { return mux.Vars(r)["id"], nil }
-	router.Handle("/orders/{id}", httplock.New(locks, order)(pay))
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(order))
+	router.Handle("/orders/{id}", httplock.New(locks, key)(pay))
 }
 
 func addConnectService(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func, procedure string, service http.Handler) {
@@ -235,4 +243,39 @@ func addGateway(mux *http.ServeMux, upstream *url.URL, user keyfuncs.Func, budge
 	}
 	guarded := httplock.New(lock.Open, user, middleware.WithQuota(budget), middleware.WithJoin(join.New(nil)))
 	mux.Handle("POST /v1/", guarded(proxy))
+}
+
+type keyLogger struct {
+	*memlock.Locker
+	keys []string
+}
+
+func (l *keyLogger) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
+	l.keys = append(l.keys, key)
+	return l.Locker.Acquire(ctx, key, o)
+}
+
+func TestOneThingHasOneKey(t *testing.T) {
+	const ann = "aaaaaaaa-0000-4000-8000-000000000001"
+	const bob = "bbbbbbbb-0000-4000-8000-000000000002"
+	locks := &keyLogger{Locker: memlock.New()}
+	router := newShop(t, locks) // your router
+
+	for _, tt := range []struct{ key, user, path, body string }{
+		{"coupon:sale", ann, "/checkout", `{"coupon":"SALE"}`},
+		{"coupon:sale", bob, "/checkout", `{"coupon":"Sale "}`},
+		{"user:" + ann, ann, "/checkout", `{}`},
+		{"user:" + ann, ann, "/withdrawals", `{}`},
+		{"user:" + ann, ann, "/payments", `{"to":"` + bob + `"}`},
+		{"user:" + ann, bob, "/transfers", `{"to":"` + strings.ToUpper(ann) + `"}`},
+	} {
+		r := httptest.NewRequest("POST", tt.path, strings.NewReader(tt.body))
+		r.Header.Set("X-User-ID", tt.user)           // or a new token or cookie
+		r.Header.Set("Idempotency-Key", rand.Text()) // crypto/rand
+		w := httptest.NewRecorder()
+
+		locks.keys = nil
+		router.ServeHTTP(w, r)
+		assert.Contains(t, locks.keys, tt.key, "%s %s got %d", tt.path, tt.body, w.Code)
+	}
 }

@@ -39,7 +39,7 @@ var paymentRoutes = []struct {
 }
 
 func addPaymentWithoutDetach(mux *http.ServeMux, locks lock.Locker, s *shop) {
-	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.PathValue("order"))
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
 	guarded := httplock.New(locks, key, middleware.WithWait(30*time.Second))
 	mux.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(s.pay)))
 }

@@ -42,8 +42,15 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
+const (
+	ann    = "aaaaaaaa-0000-4000-8000-000000000001"
+	bob    = "bbbbbbbb-0000-4000-8000-000000000002"
+	nobody = "cccccccc-0000-4000-8000-000000000003"
+)
+
 var (
 	user     = keyfuncs.Header("X-User")
+	userKey  = keyfuncs.Join(keyfuncs.Const("user"), user)
 	jsonBody = sitetest.Set("Content-Type", "application/json")
 )
 
@@ -93,26 +100,31 @@ func TestAnonymousRequestStillGets401(t *testing.T) {
 	assert.Equal(t, "user:ann", post(0, "/checkout", sitetest.Set("X-User", "ann")).Text)
 }
 
-func TestBookingHoldsTheUserAndTheDesk(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		router := gin.New()
-		addBookings(router, memlock.New(), user, func(*gin.Context) { time.Sleep(time.Minute) })
-		book := func(name, desk string) int {
-			return postInMemory(router, "/desks/"+desk+"/bookings", sitetest.Set("X-User", name)).Code
-		}
+// newShop has every recipe that changes a balance, for the manual's test of keys.
+func newShop(t *testing.T, locks lock.Locker) http.Handler {
+	user := keyfuncs.Header("X-User-ID")
+	key := keyfuncs.Join(keyfuncs.Const("user"), user)
+	identify := func(*gin.Context) {}
+	succeed := func(c *gin.Context) { c.Status(http.StatusCreated) }
 
-		go book("ann", "1")
-		synctest.Wait()
-		assert.Equal(t, http.StatusTooManyRequests, book("bob", "1"))
-		assert.Equal(t, http.StatusTooManyRequests, book("ann", "2"))
-		assert.Equal(t, http.StatusOK, book("bob", "2"))
-	})
+	router := gin.New()
+	addCouponCheckout(router, locks, key, identify, succeed)
+	require.NoError(t, addTransfers(router, locks, key, user, succeed, succeed))
+	require.NoError(t, addUnkeyed(router, locks, key, user, succeed))
+	return router
+}
+
+func TestCheckoutNeedsNoCoupon(t *testing.T) {
+	router := newShop(t, memlock.New())
+	for _, body := range []string{``, `{}`, `{"coupon":null}`, `{"coupon":""}`, `{"coupon":" "}`} {
+		assert.Equal(t, http.StatusCreated, postInMemory(router, "/checkout", sitetest.Set("X-User-ID", ann), sitetest.Body(body)).Code, body)
+	}
 }
 
 func TestPaymentsToOneShopRunConcurrently(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		router, start := gin.New(), time.Now()
-		require.NoError(t, addTransfers(router, memlock.New(), user, func(c *gin.Context) {
+		require.NoError(t, addTransfers(router, memlock.New(), userKey, user, func(c *gin.Context) {
 			time.Sleep(time.Second)
 			c.Status(http.StatusCreated)
 		}, nil))
@@ -160,7 +172,7 @@ func TestOppositePaymentsDoNotDeadlockInPostgreSQL(t *testing.T) {
 		c.Status(http.StatusCreated)
 	}
 	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
-		return addTransfers(router, locks, user, transfer, nil)
+		return addTransfers(router, locks, userKey, user, transfer, nil)
 	})
 
 	pay := func(pod int, payer, body string) {
@@ -180,12 +192,12 @@ func TestOppositePaymentsDoNotDeadlockInPostgreSQL(t *testing.T) {
 }
 
 func TestOppositeTransfersAreAllServed(t *testing.T) {
-	balances := map[string]*atomic.Int64{"ann": {}, "bob": {}}
+	balances := map[string]*atomic.Int64{ann: {}, bob: {}}
 	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
-		return addTransfers(router, locks, user, nil, func(c *gin.Context) {
+		return addTransfers(router, locks, userKey, user, nil, func(c *gin.Context) {
 			var body struct{ To string }
 			assert.NoError(t, c.BindJSON(&body))
-			for name, change := range map[string]int64{c.GetHeader("X-User"): -1, body.To: 1} {
+			for name, change := range map[string]int64{c.GetHeader("X-User"): -1, strings.ToLower(body.To): 1} {
 				balance := balances[name].Load() // Without the locks, concurrent changes are lost.
 				time.Sleep(time.Millisecond)
 				balances[name].Store(balance + change)
@@ -196,13 +208,13 @@ func TestOppositeTransfersAreAllServed(t *testing.T) {
 
 	transfer := func(i int, from, to string) sitetest.Answer {
 		return post(i/2, "/transfers", jsonBody, sitetest.Set("X-User", from), sitetest.Set("Idempotency-Key", fmt.Sprint(i)),
-			sitetest.Body(fmt.Sprintf(`{"to":%q}`, to)))
+			sitetest.Body(fmt.Sprintf(`{"to":%q}`, strings.ToUpper(to))))
 	}
 
 	var all sync.WaitGroup
 	for i := range 41 {
 		all.Go(func() {
-			names := []string{"ann", "bob"}
+			names := []string{ann, bob}
 			if got := transfer(i, names[i%2], names[1-i%2]); assert.NoError(t, got.Err) {
 				assert.Equal(t, http.StatusCreated, got.StatusCode, got.Text)
 			}
@@ -210,10 +222,10 @@ func TestOppositeTransfersAreAllServed(t *testing.T) {
 	}
 	all.Wait()
 
-	assert.Equal(t, "true", transfer(0, "ann", "bob").Header.Get(replay.ReplayedHeader))
-	assert.Equal(t, http.StatusUnprocessableEntity, transfer(0, "ann", "eve").StatusCode)
-	assert.Equal(t, []int64{-1, 1}, []int64{balances["ann"].Load(), balances["bob"].Load()})
-	assert.Equal(t, http.StatusCreated, transfer(50, "ann", "ann").StatusCode)
+	assert.Equal(t, "true", transfer(0, ann, bob).Header.Get(replay.ReplayedHeader))
+	assert.Equal(t, http.StatusUnprocessableEntity, transfer(0, ann, nobody).StatusCode)
+	assert.Equal(t, []int64{-1, 1}, []int64{balances[ann].Load(), balances[bob].Load()})
+	assert.Equal(t, http.StatusCreated, transfer(50, ann, ann).StatusCode)
 }
 
 func TestDoubleClickWithoutAKeyDebitsOnce(t *testing.T) {
@@ -282,7 +294,7 @@ func TestGorillaRouteLocksItsPathValue(t *testing.T) {
 		lease, _ := lock.From(r.Context())
 		_, _ = io.WriteString(w, lease.Key())
 	}))
-	assert.Equal(t, "42", postInMemory(router, "/orders/42").Body.String())
+	assert.Equal(t, "order:42", postInMemory(router, "/orders/042").Body.String())
 }
 
 func TestErrorWithStatus200IsNotReplayed(t *testing.T) {
