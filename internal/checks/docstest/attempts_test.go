@@ -14,18 +14,22 @@ import (
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/pglock"
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-const attemptsTable = "attempts (order_id text PRIMARY KEY, operation text NOT NULL)"
+const attemptsTable = "attempts (order_id text PRIMARY KEY REFERENCES orders, operation text NOT NULL)"
 
 var errDeclined = errors.New("declined")
 
 // payWithoutIntent has the code of docs/guides/payments.md.
 func payWithoutIntent(ctx context.Context, db *pgxpool.Pool, order string, charge func(context.Context, string) error) (status int, err error) {
-	operation, _ := replay.OperationID(ctx)
+	operation, ok := replay.OperationID(ctx)
+	if !ok {
+		return http.StatusInternalServerError, errors.New("this route needs preset.Payments")
+	}
 	inserted, err := db.Exec(ctx, "INSERT INTO attempts VALUES ($1, $2) ON CONFLICT DO NOTHING", order, operation)
 	if err != nil {
 		return http.StatusServiceUnavailable, err
@@ -44,12 +48,33 @@ func payWithoutIntent(ctx context.Context, db *pgxpool.Pool, order string, charg
 	return http.StatusCreated, nil
 }
 
-func TestProviderWithoutIntentsIsCalledAgainOnlyAfterARepair(t *testing.T) {
+// attemptsDatabase returns the URL of a database with the guide's table and two orders.
+func attemptsDatabase(t *testing.T) string {
 	require.Contains(t, read(t, "../../../docs/guides/payments.md"), attemptsTable)
 
-	ctx, url := t.Context(), pgtest.Database(t)
-	db := pgtest.Pool(t, url)
+	url := pgtest.Database(t)
+	pgtest.Exec(t, url, "CREATE TABLE orders (id text PRIMARY KEY); INSERT INTO orders VALUES ('charged'), ('uncharged')")
 	pgtest.Exec(t, url, "CREATE TABLE "+attemptsTable)
+	return url
+}
+
+func TestProviderWithoutIntentsIsNotCalledUnderAPlainLock(t *testing.T) {
+	db := pgtest.Pool(t, attemptsDatabase(t))
+	pay := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		status, _ := payWithoutIntent(r.Context(), db, "uncharged", func(context.Context, string) error {
+			t.Error("the provider was called")
+			return errDeclined
+		})
+		w.WriteHeader(status)
+	})
+
+	guarded := httplock.New(memlock.New(), keyfuncs.Const("order"))
+	require.Equal(t, http.StatusInternalServerError, call(guarded(pay), "POST /pay").Code)
+}
+
+func TestProviderWithoutIntentsIsCalledAgainOnlyAfterARepair(t *testing.T) {
+	ctx, url := t.Context(), attemptsDatabase(t)
+	db := pgtest.Pool(t, url)
 	require.NoError(t, pglock.Migrate(ctx, db))
 	locks, err := pglock.New(db)
 	require.NoError(t, err)

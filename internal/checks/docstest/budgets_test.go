@@ -41,6 +41,7 @@ func budgetJob(ctx context.Context, budget *quota.Budget, month quota.Calendar, 
 	reservation, err := budget.ReserveJob(ctx, quota.Job{
 		Limits: map[quota.Account][]quota.Limit{
 			{Scope: "user", Subject: "42"}:     {quota.Cost(5_000_000, month)},
+			{Scope: "team", Subject: "7"}:      {quota.Cost(100_000_000, month)},
 			{Scope: "service", Subject: "all"}: {quota.Cost(2_000_000_000, month)},
 		},
 	})
@@ -73,4 +74,13 @@ func TestBudgetDocsJob(t *testing.T) {
 	balance, err := budget.Balance(ctx, quota.Account{Scope: "user", Subject: "42"}, quota.Cost(5_000_000, month))
 	require.NoError(t, err)
 	require.EqualValues(t, 901_500, balance.Used)
+
+	for account, limit := range map[quota.Account]quota.Limit{
+		{Scope: "team", Subject: "7"}:      quota.Cost(100_000_000, month),
+		{Scope: "service", Subject: "all"}: quota.Cost(2_000_000_000, month),
+	} {
+		wider, err := budget.Balance(ctx, account, limit)
+		require.NoError(t, err)
+		require.Equal(t, balance.Used, wider.Used, account.Scope)
+	}
 }

@@ -59,8 +59,8 @@ func newReportRunner(t *testing.T, locks lock.Locker) *once.Runner {
 	return runner
 }
 
-func monthlyReport(ctx context.Context, locks lock.Locker, runner *once.Runner, writeReport func(context.Context) (int, error)) error {
-	now := time.Now().UTC()
+func monthlyReport(ctx context.Context, locks lock.Locker, runner *once.Runner, zone *time.Location, writeReport func(context.Context) (int, error)) error {
+	now := time.Now().In(zone) // your scheduler's *time.Location, the same on all pods
 	period := now.Format("2006-01")
 	previous := now.AddDate(0, 0, -now.Day()).Format("2006-01")
 
@@ -101,7 +101,7 @@ func TestMonthlyJobRunsEachPeriodOnceAndReportsAGap(t *testing.T) {
 		for _, month := range months {
 			for _, day := range []int{1, 30} {
 				sleepUntil(month, day)
-				require.NoError(t, monthlyReport(t.Context(), locks, runner, writeReport))
+				require.NoError(t, monthlyReport(t.Context(), locks, runner, time.UTC, writeReport))
 			}
 		}
 		require.Equal(t, months, written)
@@ -111,14 +111,32 @@ func TestMonthlyJobRunsEachPeriodOnceAndReportsAGap(t *testing.T) {
 	require.Equal(t, []string{"period=1999-12", "period=1999-12", "period=2000-02", "period=2000-02"}, missing)
 }
 
+// In summer, a month starts in London while UTC still has the previous month.
+func TestMonthlyJobAtLocalMidnightSkipsNoMonth(t *testing.T) {
+	london, err := time.LoadLocation("Europe/London")
+	require.NoError(t, err)
+
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		runner := newReportRunner(t, locks)
+		var report twoWrites
+
+		for _, month := range []time.Month{time.March, time.April} {
+			time.Sleep(time.Until(time.Date(2000, month, 1, 0, 0, 0, 0, london)))
+			require.NoError(t, monthlyReport(t.Context(), locks, runner, london, report.runWithResult))
+		}
+		report.assertRuns(t, 2)
+	})
+}
+
 func TestMonthlyJobFinishesAfterSIGTERM(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		locks := memlock.New()
 		runner := newReportRunner(t, locks)
 		var report twoWrites
 
-		_ = monthlyReport(cancelledBetweenWrites(t), locks, runner, report.runWithResult)
-		require.NoError(t, monthlyReport(t.Context(), locks, runner, report.runWithResult))
+		_ = monthlyReport(cancelledBetweenWrites(t), locks, runner, time.UTC, report.runWithResult)
+		require.NoError(t, monthlyReport(t.Context(), locks, runner, time.UTC, report.runWithResult))
 		report.assertRuns(t, 1)
 	})
 }
@@ -130,14 +148,14 @@ func TestMonthlyJobDoesNotOverlapItsNextPeriod(t *testing.T) {
 		var february twoWrites
 
 		sleepUntil(time.January, 31)
-		require.NoError(t, monthlyReport(t.Context(), locks, runner, func(context.Context) (int, error) {
+		require.NoError(t, monthlyReport(t.Context(), locks, runner, time.UTC, func(context.Context) (int, error) {
 			sleepUntil(time.February, 1)
-			require.ErrorIs(t, monthlyReport(t.Context(), locks, runner, february.runWithResult), lock.ErrBusy)
+			require.ErrorIs(t, monthlyReport(t.Context(), locks, runner, time.UTC, february.runWithResult), lock.ErrBusy)
 			return 0, nil
 		}))
 		february.assertRuns(t, 0)
 
-		require.NoError(t, monthlyReport(t.Context(), locks, runner, february.runWithResult))
+		require.NoError(t, monthlyReport(t.Context(), locks, runner, time.UTC, february.runWithResult))
 		february.assertRuns(t, 1)
 	})
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
@@ -64,4 +65,20 @@ func TestRequestDocs(t *testing.T) {
 	require.Equal(t, "leader", pay(joined, "old").Get("X-Reqlock"))
 	require.Empty(t, pay(recorded, "old").Get("Idempotency-Replayed"))
 	require.Equal(t, "true", pay(recorded, "refreshed").Get("Idempotency-Replayed"))
+}
+
+func copyPrefixedHeader(r *http.Request) {
+	if value := r.Header.Get("X-Idempotency-Key"); value != "" {
+		r.Header.Set("Idempotency-Key", value)
+	}
+}
+
+func TestRetryWithACopiedHeaderGetsAReplay(t *testing.T) {
+	guarded, err := docsReplay(memlock.New(), keyfuncs.Const("cart"), keyfuncs.Const("ann"))
+	require.NoError(t, err)
+
+	for _, replayed := range []string{"", "true"} {
+		answer := call(guarded(respondWith(http.StatusCreated)), "POST /pay", sitetest.Set("X-Idempotency-Key", "k"), copyPrefixedHeader)
+		require.Equal(t, replayed, answer.Header().Get(replay.ReplayedHeader))
+	}
 }

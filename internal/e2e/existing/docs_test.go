@@ -9,12 +9,10 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -48,30 +46,47 @@ func addPayment(mux *http.ServeMux, locks lock.Locker, s *shop) {
 }
 
 type shop struct {
-	db     *sql.DB // has the table orders (id text, paid boolean)
-	charge func(ctx context.Context, order string) error
+	db     *sql.DB // has the table orders (id bigint, paid boolean, declines int DEFAULT 0)
+	charge func(ctx context.Context, order int64, idempotencyKey string) error
 }
 
+// charge returns errDeclined only for a definite decline. A call that timed out may have charged.
+var errDeclined = errors.New("declined")
+
 func (s *shop) pay(w http.ResponseWriter, r *http.Request) {
-	if err := s.chargeIfUnpaid(r.Context(), r.PathValue("order")); err != nil {
+	err := s.chargeIfUnpaid(r.Context(), r.PathValue("order"))
+	switch {
+	case errors.Is(err, sql.ErrNoRows):
+		http.NotFound(w, r)
+	case errors.Is(err, errDeclined):
+		http.Error(w, "card declined", http.StatusPaymentRequired)
+	case err != nil:
 		slog.Error("payment not confirmed", "err", err)
 		http.Error(w, "payment not confirmed", http.StatusInternalServerError)
-		return
+	default:
+		fmt.Fprintln(w, "paid")
 	}
-	fmt.Fprintln(w, "paid")
 }
 
 func (s *shop) chargeIfUnpaid(ctx context.Context, order string) error {
+	var id, declines int64
 	var paid bool
-	err := s.db.QueryRowContext(ctx, "SELECT paid FROM orders WHERE id = $1", order).Scan(&paid)
+	err := s.db.QueryRowContext(ctx, "SELECT id, paid, declines FROM orders WHERE id = $1", order).Scan(&id, &paid, &declines)
 	if err != nil || paid {
 		return err
 	}
 
-	if err := s.charge(ctx, order); err != nil {
+	// The provider also replays a decline, so the next card needs a new idempotency key.
+	err = s.charge(ctx, id, fmt.Sprintf("order-%d-%d", id, declines))
+	if errors.Is(err, errDeclined) {
+		_, err = s.db.ExecContext(ctx, "UPDATE orders SET declines = declines + 1 WHERE id = $1 AND declines = $2", id, declines)
+		return cmp.Or(err, errDeclined)
+	}
+	if err != nil {
 		return err
 	}
-	_, err = s.db.ExecContext(ctx, "UPDATE orders SET paid = true WHERE id = $1", order)
+
+	_, err = s.db.ExecContext(ctx, "UPDATE orders SET paid = true WHERE id = $1", id)
 	return err
 }
 
@@ -111,16 +126,28 @@ func addTransfers(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func
 	return nil
 }
 
+var errAmount = errors.New("the amount must be positive and within the balance")
+
 func changeBalances(ctx context.Context, tx *sql.Tx, payer, payee string, amount int64) error {
-	const update = "UPDATE accounts SET balance = balance + $1 WHERE id = $2"
-	changes := map[string]int64{payer: -amount}
-	changes[payee] += amount
-	for _, id := range slices.Sorted(maps.Keys(changes)) {
-		if _, err := tx.ExecContext(ctx, update, changes[id], id); err != nil {
-			return err
-		}
+	if amount <= 0 {
+		return errAmount
 	}
-	return nil
+
+	// Without a fixed order, opposite transfers can deadlock in PostgreSQL.
+	const lockRows = "SELECT id FROM accounts WHERE id IN ($1, $2) ORDER BY id FOR NO KEY UPDATE"
+	if _, err := tx.ExecContext(ctx, lockRows, payer, payee); err != nil {
+		return err
+	}
+
+	const add = "UPDATE accounts SET balance = balance + $1 WHERE id = $2 RETURNING balance"
+	var balance int64
+	if err := tx.QueryRowContext(ctx, add, -amount, payer).Scan(&balance); err != nil {
+		return err
+	}
+	if balance < 0 {
+		return errAmount
+	}
+	return tx.QueryRowContext(ctx, add, amount, payee).Scan(&balance) // sql.ErrNoRows for an unknown payee
 }
 
 func addUnkeyed(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, withdraw gin.HandlerFunc) error {
@@ -128,12 +155,13 @@ func addUnkeyed(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, 
 	if err != nil {
 		return err
 	}
-	ignoreDisconnect := func(c *gin.Context) {
-		c.Request = c.Request.WithContext(context.WithoutCancel(c.Request.Context()))
-	}
 	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithMaxHold(time.Minute))
 	router.POST("/withdrawals", ignoreDisconnect, guarded, withdraw)
 	return nil
+}
+
+func ignoreDisconnect(c *gin.Context) {
+	c.Request = c.Request.WithContext(context.WithoutCancel(c.Request.Context()))
 }
 
 func addForm(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, checkout gin.HandlerFunc) error {
@@ -233,16 +261,23 @@ func envelopeGuard(locks lock.Locker, key keyfuncs.Func) (gin.HandlerFunc, error
 	return guarded, nil
 }
 
-func addGateway(mux *http.ServeMux, upstream *url.URL, user keyfuncs.Func, budget *quota.Budget) {
+func addGateway(mux *http.ServeMux, upstream *url.URL, providerKey string, authenticate func(http.Handler) http.Handler, user keyfuncs.Func, budget *quota.Budget) {
 	proxy := &httputil.ReverseProxy{
-		Rewrite: func(r *httputil.ProxyRequest) { r.SetURL(upstream) },
+		Rewrite: func(r *httputil.ProxyRequest) {
+			r.SetURL(upstream)
+			r.Out.Header = http.Header{"Authorization": {"Bearer " + providerKey}, "Content-Type": {"application/json"}}
+		},
 		ModifyResponse: func(r *http.Response) error {
-			r.Header.Del("Set-Cookie")
+			r.Header = http.Header{
+				"Content-Type":   r.Header["Content-Type"],
+				"Retry-After":    r.Header["Retry-After"],
+				"X-Should-Retry": r.Header["X-Should-Retry"],
+			}
 			return nil
 		},
 	}
 	guarded := httplock.New(lock.Open, user, middleware.WithQuota(budget), middleware.WithJoin(join.New(nil)))
-	mux.Handle("POST /v1/", guarded(proxy))
+	mux.Handle("POST /v1/chat/completions", authenticate(guarded(proxy))) // The budget cannot count batches or fine-tuning.
 }
 
 type keyLogger struct {

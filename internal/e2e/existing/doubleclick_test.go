@@ -2,7 +2,7 @@ package existing_test
 
 import (
 	"context"
-	"database/sql"
+	"errors"
 	"io"
 	"net/http"
 	"sync/atomic"
@@ -17,12 +17,12 @@ import (
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/e2e/chromium"
 	"github.com/reqlock/reqlock/internal/testkit"
-	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
@@ -63,6 +63,61 @@ func TestDoubleClickInChromiumCharges(t *testing.T) {
 	}
 }
 
+// A cardProvider follows Stripe's rules for idempotency keys. It replays the first result, even a
+// decline, and rejects a call whose parameters have changed.
+type cardProvider struct {
+	cards   map[string]string // the first card of each idempotency key
+	charges int
+}
+
+func (p *cardProvider) charge(idempotencyKey, card string) error {
+	first, repeated := p.cards[idempotencyKey]
+	if repeated && first != card {
+		return errors.New("idempotency_error")
+	}
+
+	p.cards[idempotencyKey] = card
+	if card == "declined" {
+		return errDeclined
+	}
+	if !repeated {
+		p.charges++
+	}
+	return nil
+}
+
+func TestOrderIsChargedOnceAfterADeclineAndALostReply(t *testing.T) {
+	db := openDatabase(t, unpaidOrder)
+	provider := cardProvider{cards: make(map[string]string)}
+
+	for _, step := range []struct {
+		order, card     string
+		replyLost       bool
+		status, charges int
+	}{
+		{order: "43", card: "good", status: http.StatusNotFound},
+		{order: "42", card: "declined", status: http.StatusPaymentRequired},
+		{order: "42", card: "good", replyLost: true, status: http.StatusInternalServerError, charges: 1},
+		{order: "42", card: "another", status: http.StatusInternalServerError, charges: 1},
+		{order: "042", card: "good", status: http.StatusOK, charges: 1},
+		{order: "42", card: "another", status: http.StatusOK, charges: 1},
+	} {
+		mux := http.NewServeMux()
+		addPayment(mux, memlock.New(), &shop{db: db, charge: func(_ context.Context, _ int64, idempotencyKey string) error {
+			err := provider.charge(idempotencyKey, step.card)
+			if step.replyLost {
+				return context.DeadlineExceeded
+			}
+			return err
+		}})
+
+		require.Equal(t, step.status, postInMemory(mux, "/orders/"+step.order+"/pay").Code, "%+v", step)
+		require.Equal(t, step.charges, provider.charges, "%+v", step)
+	}
+}
+
+const unpaidOrder = "CREATE TABLE orders (id bigint, paid boolean, declines int DEFAULT 0); INSERT INTO orders VALUES (42, false)"
+
 const (
 	payPath = "/orders/42/pay"
 	payForm = `<!doctype html><form method="post" action="` + payPath + `"><button style="width: 100px; height: 100px">Pay</button></form>`
@@ -85,12 +140,7 @@ type paymentSite struct {
 func startPaymentSite(t *testing.T, addRoute func(*http.ServeMux, lock.Locker, *shop)) *paymentSite {
 	site := &paymentSite{t: t, charging: make(chan struct{}), dropped: make(chan struct{}), repeated: make(chan struct{})}
 
-	database := pgtest.Database(t)
-	pgtest.Exec(t, database, "CREATE TABLE orders (id text, paid boolean)")
-	pgtest.Exec(t, database, "INSERT INTO orders VALUES ('42', false)")
-	db, err := sql.Open("pgx", database)
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = db.Close() })
+	db := openDatabase(t, unpaidOrder)
 
 	redis := redistest.Start(t)
 	for i := range site.pods {
@@ -128,8 +178,8 @@ func (site *paymentSite) balance(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// charge counts a charge. The first one lasts until the client has dropped and repeated its request.
-func (site *paymentSite) charge(context.Context, string) error {
+// charge counts a charge, and ignores the idempotency key. The first one lasts until the client has dropped and repeated its request.
+func (site *paymentSite) charge(context.Context, int64, string) error {
 	charge := site.charges.Add(1)
 	if charge == 1 {
 		close(site.charging)

@@ -115,6 +115,13 @@ func senders(t *testing.T, locks lock.Locker) []sender {
 			return b64(mac(sha1.New, "https://example.com/"+sortedFields(body, "", "")))
 		}),
 	}, {
+		name: "WooCommerce", timeout: time.Minute,
+		eventID: keyfuncs.Join(keyfuncs.Header("X-WC-Webhook-Topic"), keyfuncs.Hash(keyfuncs.Header("X-WC-Webhook-Signature"))),
+		options: options(middleware.WithFallback(memlock.New()), middleware.WithDetach(time.Minute)),
+		events: each(jsonType+"X-WC-Webhook-Delivery-ID: second-{n}\nX-WC-Webhook-Topic: order.{v}",
+			"created\n\n"+`{"id":1}`, "created\n\n"+`{"id":2}`, "updated\n\n"+`{"id":2}`, "updated\n\n"+`{"id":2,"status":"completed"}`),
+		sign: inHeader("X-WC-Webhook-Signature", func(_ http.Header, body string) string { return b64(mac(sha256.New, body)) }),
+	}, {
 		name: "Alipay", eventID: keyfuncs.FormValue("notify_id"), retries: true,
 		options: options(middleware.WithReplay(recorder)),
 		events:  each(formType+"; text/html; charset=utf-8\n\nnotify_id=n-{v}&notify_time=2026-01-01+00%3A0{n}%3A00&trade_no=1&trade_status={v}", "TRADE_SUCCESS", "TRADE_FINISHED"),

@@ -1,0 +1,104 @@
+package existing_test
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"sync/atomic"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/e2e/fakemodel"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/quota"
+)
+
+// This file runs the gateway of docs/guides/migration.md.
+
+// startGateway starts a gateway whose budget covers two calls to the provider.
+func startGateway(t *testing.T, provider http.HandlerFunc) *httptest.Server {
+	upstream, err := url.Parse(sitetest.Serve(t, provider, false).URL)
+	require.NoError(t, err)
+	limits := func(*http.Request) []quota.Limit {
+		return []quota.Limit{quota.Tokens(2*fakemodel.Chat.Tokens, quota.PerMonth(nil))}
+	}
+	budget, err := quota.For(sitetest.OpenLocks(t, redistest.Start(t)), []quota.Scope{{Name: "user", Subject: user, Limits: limits}})
+	require.NoError(t, err)
+
+	authenticate := func(next http.Handler) http.Handler { return next }
+	mux := http.NewServeMux()
+	addGateway(mux, upstream, "provider-key", authenticate, user, budget)
+	return sitetest.Serve(t, mux, false)
+}
+
+func TestGatewayChargesWithoutALock(t *testing.T) {
+	var calls atomic.Int32
+	finish := make(chan struct{})
+	gateway := startGateway(t, func(w http.ResponseWriter, r *http.Request) {
+		calls.Add(1)
+		request, _ := io.ReadAll(r.Body)
+		w.Header().Set("Set-Cookie", "cdn=1")
+		w.Header().Set("Content-Type", fakemodel.Chat.ContentType)
+		_, _ = io.WriteString(w, fakemodel.Chat.Head)
+		_ = http.NewResponseController(w).Flush()
+		select {
+		case <-finish:
+			_, _ = io.WriteString(w, fakemodel.Chat.Tail(string(request)))
+		case <-r.Context().Done():
+		}
+	})
+
+	start := func(query string) *http.Response {
+		r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, gateway.URL+"/v1/chat/completions?"+query, nil)
+		require.NoError(t, err)
+		for _, change := range []sitetest.Change{jsonBody, sitetest.Set("X-User", "ann"), sitetest.Body(fakemodel.Chat.Request)} {
+			change(r)
+		}
+		response, err := gateway.Client().Do(r)
+		require.NoError(t, err)
+		return response
+	}
+
+	// One user runs two different calls concurrently, and a duplicate shares the first.
+	running := []*http.Response{start("a"), start("b"), start("a")}
+	assert.Equal(t, "joined", running[2].Header.Get(middleware.RoleHeader))
+
+	close(finish)
+	for _, response := range running {
+		assert.Contains(t, sitetest.Read(response, nil).Text, fakemodel.LastText)
+	}
+
+	assert.Equal(t, http.StatusTooManyRequests, sitetest.Read(start("c"), nil).StatusCode)
+	assert.EqualValues(t, 2, calls.Load())
+}
+
+func TestGatewayPassesOnlyNamedHeadersAndRoutes(t *testing.T) {
+	gateway := startGateway(t, func(w http.ResponseWriter, r *http.Request) {
+		assert.Equal(t, "Bearer provider-key", r.Header.Get("Authorization"))
+		assert.NotContains(t, fmt.Sprint(r.Header), "private")
+
+		for _, name := range []string{"Set-Cookie", "Openai-Organization", "X-Ratelimit-Remaining-Requests"} {
+			w.Header().Set(name, "private")
+		}
+		w.Header().Set("Retry-After", "7")
+		w.WriteHeader(http.StatusTooManyRequests)
+	})
+	post := func(path string) sitetest.Answer {
+		answer := sitetest.Post(gateway.Client(), gateway.URL+path, jsonBody, sitetest.Body(fakemodel.Chat.Request),
+			sitetest.Set("X-User", "private"), sitetest.Set("Cookie", "session=private"), sitetest.Set("Authorization", "Bearer private"))
+		require.NoError(t, answer.Err)
+		return answer
+	}
+
+	answer := post("/v1/chat/completions")
+	assert.Equal(t, "7", answer.Header.Get("Retry-After"))
+	assert.NotContains(t, fmt.Sprint(answer.Header), "private")
+
+	assert.Equal(t, http.StatusNotFound, post("/v1/batches").StatusCode)
+}
