@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/gin-gonic/gin"
+	"github.com/gorilla/mux"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -31,7 +32,7 @@ const (
 	nobody = "cccccccc-0000-4000-8000-000000000003"
 )
 
-// newShop has every recipe that changes a balance, for the manual's test of keys.
+// newShop has every recipe that changes a balance, and one that locks an order, for the manual's test of keys.
 func newShop(t *testing.T, locks lock.Locker) http.Handler {
 	user := keyfuncs.Header("X-User-ID")
 	key := keyfuncs.Join(keyfuncs.Const("user"), user)
@@ -40,8 +41,12 @@ func newShop(t *testing.T, locks lock.Locker) http.Handler {
 
 	router := gin.New()
 	addCouponCheckout(router, locks, key, identify, succeed)
-	require.NoError(t, addTransfers(router, locks, key, user, succeed, succeed))
+	require.NoError(t, addTransfers(router, locks, key, user, succeed))
 	require.NoError(t, addUnkeyed(router, locks, key, user, succeed))
+
+	orders := mux.NewRouter()
+	addGorillaRoute(orders, locks, http.NotFoundHandler())
+	router.POST("/orders/:order", gin.WrapH(orders))
 	return router
 }
 
@@ -58,7 +63,7 @@ func TestPaymentsToOneShopRunConcurrently(t *testing.T) {
 		require.NoError(t, addTransfers(router, memlock.New(), userKey, user, func(c *gin.Context) {
 			time.Sleep(time.Second)
 			c.Status(http.StatusCreated)
-		}, nil))
+		}))
 
 		var all sync.WaitGroup
 		for i := range 100 {
@@ -134,7 +139,7 @@ func TestOppositePaymentsDoNotDeadlockInPostgreSQL(t *testing.T) {
 		c.Status(http.StatusCreated)
 	}
 	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
-		return addTransfers(router, locks, userKey, user, transfer, nil)
+		return addTransfers(router, locks, userKey, user, transfer)
 	})
 
 	pay := func(pod int, payer, body string) {
@@ -154,7 +159,7 @@ func TestOppositePaymentsDoNotDeadlockInPostgreSQL(t *testing.T) {
 func TestOppositeTransfersAreAllServed(t *testing.T) {
 	balances := map[string]*atomic.Int64{ann: {}, bob: {}}
 	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
-		return addTransfers(router, locks, userKey, user, nil, func(c *gin.Context) {
+		return addTransfers(router, locks, userKey, user, func(c *gin.Context) {
 			var body struct{ To string }
 			assert.NoError(t, c.BindJSON(&body))
 			for name, change := range map[string]int64{c.GetHeader("X-User"): -1, strings.ToLower(body.To): 1} {

@@ -46,7 +46,7 @@ func addPayment(mux *http.ServeMux, locks lock.Locker, s *shop) {
 }
 
 type shop struct {
-	db     *sql.DB // has the table orders (id bigint, paid boolean, declines int DEFAULT 0)
+	db     *sql.DB // has the table orders (id bigint, paid boolean DEFAULT false, declines int DEFAULT 0)
 	charge func(ctx context.Context, order int64, idempotencyKey string) error
 }
 
@@ -113,7 +113,7 @@ func addCouponCheckout(router *gin.Engine, locks lock.Locker, key keyfuncs.Func,
 	router.POST("/checkout", identify, lockUser, lockCoupon, checkout)
 }
 
-func addTransfers(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, transfer, rewriteBalances gin.HandlerFunc) error {
+func addTransfers(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, transfer gin.HandlerFunc) error {
 	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: keyfuncs.Join(keyfuncs.Const("transfer"), user)})
 	if err != nil {
 		return err
@@ -122,7 +122,7 @@ func addTransfers(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func
 
 	payee := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.UUID(keyfuncs.JSON("to"))) // or keyfuncs.Int
 	first, second := keyfuncs.Sorted(key, payee)
-	router.POST("/transfers", ginlock.Wrap(guard), ginlock.New(locks, first), ginlock.New(locks, second), rewriteBalances)
+	router.POST("/transfers", ginlock.Wrap(guard), ginlock.New(locks, first), ginlock.New(locks, second), transfer)
 	return nil
 }
 
@@ -264,6 +264,7 @@ func envelopeGuard(locks lock.Locker, key keyfuncs.Func) (gin.HandlerFunc, error
 func addGateway(mux *http.ServeMux, upstream *url.URL, providerKey string, authenticate func(http.Handler) http.Handler, user keyfuncs.Func, budget *quota.Budget) {
 	proxy := &httputil.ReverseProxy{
 		Rewrite: func(r *httputil.ProxyRequest) {
+			r.Out.URL.RawQuery = ""
 			r.SetURL(upstream)
 			r.Out.Header = http.Header{"Authorization": {"Bearer " + providerKey}, "Content-Type": {"application/json"}}
 		},
@@ -296,21 +297,27 @@ func TestOneThingHasOneKey(t *testing.T) {
 	locks := &keyLogger{Locker: memlock.New()}
 	router := newShop(t, locks) // your router
 
-	for _, tt := range []struct{ key, user, path, body string }{
-		{"coupon:sale", ann, "/checkout", `{"coupon":"SALE"}`},
-		{"coupon:sale", bob, "/checkout", `{"coupon":"Sale "}`},
-		{"user:" + ann, ann, "/checkout", `{}`},
-		{"user:" + ann, ann, "/withdrawals", `{}`},
-		{"user:" + ann, ann, "/payments", `{"to":"` + bob + `"}`},
-		{"user:" + ann, bob, "/transfers", `{"to":"` + strings.ToUpper(ann) + `"}`},
+	for _, tt := range []struct {
+		user, path, body string
+		keys             []string
+	}{
+		{ann, "/orders/042", `{}`, []string{"order:42"}},
+		{ann, "/checkout", `{}`, []string{"user:" + ann}},
+		{ann, "/checkout", `{"coupon":"SALE"}`, []string{"user:" + ann, "coupon:sale"}},
+		{bob, "/checkout", `{"coupon":"Sale "}`, []string{"user:" + bob, "coupon:sale"}},
+		{ann, "/withdrawals", `{}`, []string{"user:" + ann}},
+		{ann, "/payments", `{}`, []string{"user:" + ann}}, // enough only if all routes change balances in place
+		{ann, "/transfers", `{"to":"` + strings.ToUpper(bob) + `"}`, []string{"user:" + ann, "user:" + bob}},
 	} {
 		r := httptest.NewRequest("POST", tt.path, strings.NewReader(tt.body))
+		r.Header.Set("Content-Type", "application/json")
 		r.Header.Set("X-User-ID", tt.user)           // or a new token or cookie
-		r.Header.Set("Idempotency-Key", rand.Text()) // crypto/rand
+		r.Header.Set("Idempotency-Key", rand.Text()) // A replay locks nothing.
 		w := httptest.NewRecorder()
 
 		locks.keys = nil
 		router.ServeHTTP(w, r)
-		assert.Contains(t, locks.keys, tt.key, "%s %s got %d", tt.path, tt.body, w.Code)
+		assert.Subset(t, locks.keys, tt.keys, "%s got %d", tt.path, w.Code)
+		assert.NotContains(t, w.Body.String(), "no_key", tt.path)
 	}
 }

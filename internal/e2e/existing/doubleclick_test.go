@@ -116,7 +116,7 @@ func TestOrderIsChargedOnceAfterADeclineAndALostReply(t *testing.T) {
 	}
 }
 
-const unpaidOrder = "CREATE TABLE orders (id bigint, paid boolean, declines int DEFAULT 0); INSERT INTO orders VALUES (42, false)"
+const unpaidOrder = "CREATE TABLE orders (id bigint, paid boolean DEFAULT false, declines int DEFAULT 0); INSERT INTO orders VALUES (42, false)"
 
 const (
 	payPath = "/orders/42/pay"

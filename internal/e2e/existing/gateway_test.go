@@ -81,7 +81,7 @@ func TestGatewayChargesWithoutALock(t *testing.T) {
 func TestGatewayPassesOnlyNamedHeadersAndRoutes(t *testing.T) {
 	gateway := startGateway(t, func(w http.ResponseWriter, r *http.Request) {
 		assert.Equal(t, "Bearer provider-key", r.Header.Get("Authorization"))
-		assert.NotContains(t, fmt.Sprint(r.Header), "private")
+		assert.NotContains(t, fmt.Sprint(r.URL, r.Header), "private")
 
 		for _, name := range []string{"Set-Cookie", "Openai-Organization", "X-Ratelimit-Remaining-Requests"} {
 			w.Header().Set(name, "private")
@@ -96,7 +96,7 @@ func TestGatewayPassesOnlyNamedHeadersAndRoutes(t *testing.T) {
 		return answer
 	}
 
-	answer := post("/v1/chat/completions")
+	answer := post("/v1/chat/completions?access_token=private")
 	assert.Equal(t, "7", answer.Header.Get("Retry-After"))
 	assert.NotContains(t, fmt.Sprint(answer.Header), "private")
 

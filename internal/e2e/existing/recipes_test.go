@@ -4,7 +4,6 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -22,7 +21,6 @@ import (
 	redigopool "github.com/go-redsync/redsync/v4/redis/redigo"
 	rueidispool "github.com/go-redsync/redsync/v4/redis/rueidis"
 	redigo "github.com/gomodule/redigo/redis"
-	"github.com/gorilla/mux"
 	"github.com/redis/rueidis"
 	"github.com/redis/rueidis/rueidiscompat"
 	"github.com/stretchr/testify/assert"
@@ -35,7 +33,6 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
-	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
@@ -195,15 +192,6 @@ func TestSenderThatNeverWaitsNeedsIgnoreDisconnect(t *testing.T) {
 	}
 	assert.Equal(t, 499, sendAndClose("/without"))
 	assert.Equal(t, http.StatusNoContent, sendAndClose("/with"))
-}
-
-func TestGorillaRouteLocksItsPathValue(t *testing.T) {
-	router := mux.NewRouter()
-	addGorillaRoute(router, memlock.New(), http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		lease, _ := lock.From(r.Context())
-		_, _ = io.WriteString(w, lease.Key())
-	}))
-	assert.Equal(t, "order:42", postInMemory(router, "/orders/042").Body.String())
 }
 
 func TestErrorWithStatus200IsNotReplayed(t *testing.T) {
