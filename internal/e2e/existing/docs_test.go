@@ -108,7 +108,7 @@ func addCheckout(router *gin.Engine, locks lock.Locker, currentUser func(*gin.Co
 
 func addCouponCheckout(router *gin.Engine, locks lock.Locker, key keyfuncs.Func, identify, checkout gin.HandlerFunc) {
 	coupon := keyfuncs.Join(keyfuncs.Const("coupon"), keyfuncs.Fold(keyfuncs.JSON("coupon")))
-	lockUser := ginlock.New(locks, key, middleware.WithDetach(time.Minute)) // The option belongs on the outer guard.
+	lockUser := ginlock.New(locks, key, middleware.WithDetach(time.Minute))
 	lockCoupon := ginlock.New(locks, keyfuncs.FirstOf(coupon, key))
 	router.POST("/checkout", identify, lockUser, lockCoupon, checkout)
 }
@@ -184,7 +184,7 @@ func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer g
 	if err != nil {
 		return err
 	}
-	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat")) // Wrap a number in Int, and a UUID in UUID.
+	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
 	guarded := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user))
 	router.POST("/chats/:chat/messages", guarded, answer)
 	return nil
@@ -278,7 +278,8 @@ func addGateway(mux *http.ServeMux, upstream *url.URL, providerKey string, authe
 		},
 	}
 	guarded := httplock.New(lock.Open, user, middleware.WithQuota(budget), middleware.WithJoin(join.New(nil)))
-	mux.Handle("POST /v1/chat/completions", authenticate(guarded(proxy))) // The budget cannot count batches or fine-tuning.
+	// The budget cannot count batches or fine-tuning.
+	mux.Handle("POST /v1/chat/completions", authenticate(guarded(proxy)))
 }
 
 type keyLogger struct {
