@@ -126,8 +126,7 @@ func linger(w http.ResponseWriter, r *http.Request) {
 	if _, held := lock.From(r.Context()); held {
 		return // The outer guard lingers after it has released its key.
 	}
-	kind, _, _ := mime.ParseMediaType(w.Header().Get("Content-Type"))
-	if kind != "text/event-stream" && kind != "application/x-ndjson" {
+	if !DeclaresStream(w.Header()) {
 		return
 	}
 
@@ -137,6 +136,12 @@ func linger(w http.ResponseWriter, r *http.Request) {
 		pause = fetchLingerTime
 	}
 	base.Sleep(r.Context(), pause)
+}
+
+// DeclaresStream reports whether the Content-Type is that of server-sent events or JSON lines.
+func DeclaresStream(h http.Header) bool {
+	kind, _, _ := mime.ParseMediaType(h.Get("Content-Type"))
+	return kind == "text/event-stream" || kind == "application/x-ndjson"
 }
 
 type (
