@@ -114,7 +114,7 @@ func unwrapUUID(value string) string {
 // then share their recorded responses.
 //
 // Fold keeps accents, which some collations ignore. If your database finds "café" under "cafe",
-// lock the row's ID instead.
+// or "straße" under "STRASSE", lock the row's ID instead.
 //
 // A job gets the same key if it passes strings.ToLower(strings.ToUpper(code)) to [Key], without
 // surrounding spaces. Fold panics if f is nil.

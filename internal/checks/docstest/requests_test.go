@@ -1,6 +1,7 @@
 package docstest_test
 
 import (
+	"cmp"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -68,7 +69,8 @@ func TestRequestDocs(t *testing.T) {
 }
 
 func copyPrefixedHeader(r *http.Request) {
-	if value := r.Header.Get("X-Idempotency-Key"); value != "" {
+	value := cmp.Or(r.Header.Get("Idempotency-Key"), r.Header.Get("X-Idempotency-Key"))
+	if value != "" {
 		r.Header.Set("Idempotency-Key", value)
 	}
 }
