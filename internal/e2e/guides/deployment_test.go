@@ -72,7 +72,7 @@ func TestSamplesWorkTogetherBehindNginx(t *testing.T) {
 		require.Zero(t, p.ExitCode())
 	}
 	assert.ElementsMatch(t, slices.Concat(d.orders, d.exports), d.provider.called(), "each charge and export must start once")
-	assert.ElementsMatch(t, d.orders, d.selectIDs("SELECT id FROM orders WHERE paid"))
+	assert.ElementsMatch(t, d.orders, d.selectIDs("SELECT id::text FROM orders WHERE paid"))
 	assert.ElementsMatch(t, d.exports, d.selectIDs("SELECT id FROM exports"), "each accepted export must finish")
 }
 
@@ -91,7 +91,7 @@ type deployment struct {
 
 func deploySamples(t *testing.T) *deployment {
 	database := pgtest.Database(t)
-	pgtest.Exec(t, database, "CREATE TABLE orders (id text, paid boolean)")
+	pgtest.Exec(t, database, "CREATE TABLE orders (id bigint, paid boolean DEFAULT false, declines int DEFAULT 0)")
 	pgtest.Exec(t, database, "CREATE TABLE exports (id text)")
 
 	addr := redistest.FreeAddr(t)
@@ -180,7 +180,7 @@ func (d *deployment) underLoad(step func()) {
 }
 
 func (d *deployment) newOrder() (id string) {
-	id = fmt.Sprint("order-", len(d.orders))
+	id = fmt.Sprint(len(d.orders))
 	_, err := d.db.Exec(d.t.Context(), "INSERT INTO orders VALUES ($1, false)", id)
 	require.NoError(d.t, err)
 

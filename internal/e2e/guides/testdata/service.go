@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -42,7 +43,8 @@ func main() {
 func run() error {
 	db, err := sql.Open("pgx", os.Getenv("DATABASE_URL"))
 	check(err)
-	s := &shop{db: db, charge: callProvider}
+	charge := func(ctx context.Context, order int64, _ string) error { return callProvider(ctx, fmt.Sprint(order)) }
+	s := &shop{db: db, charge: charge}
 
 	rdb := redis.NewClient(&redis.Options{Addr: os.Getenv("REDIS_ADDR")})
 	locks, err := redsynclock.New(rdb)
@@ -80,7 +82,7 @@ func (s *shop) ginRoutes(locks lock.Locker, key keyfuncs.Func) http.Handler {
 		var paid bool
 		check(tx.QueryRowContext(ctx, "SELECT paid FROM orders WHERE id = $1", c.Param("order")).Scan(&paid))
 		if !paid {
-			check(s.charge(ctx, c.Param("order")))
+			check(callProvider(ctx, c.Param("order")))
 			_, err := tx.ExecContext(ctx, "UPDATE orders SET paid = true WHERE id = $1", c.Param("order"))
 			check(err)
 		}
