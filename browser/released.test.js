@@ -169,7 +169,7 @@ test("a program for 0.15.0", async (t) => {
 test("a program for 0.16.0", async (t) => {
   await t.test("an upload that is too large is sent once", async (t) => {
     const upload = async (client) => (await client.fetch(`${site}/receipts`, post)).status;
-    const { value, requests } = await simulate(t, [json(413, { code: "too_large" })], upload, { idempotent: true });
+    const { value, requests } = await simulate(t, [json(413, { code: "body_too_large" })], upload, { idempotent: true });
     assert.deepEqual([value, requests.length], [413, 1]);
   });
 });
