@@ -30,8 +30,11 @@ const maxKeys = 1000
 //
 // DoAll acquires the first key, then the other free keys concurrently, and releases all keys
 // concurrently. On Redis, up to 30 free keys usually cost three round trips. Longer lists and
-// bursts of lists need more, because all calls of a process share 32 extra goroutines. With o.Work,
-// o.Interrupt or a wait of less than 100 ms, DoAll acquires the keys one by one.
+// bursts of lists need more, because all calls of a process share 32 extra goroutines.
+//
+// If l is your own Locker or a wrapper, DoAll acquires the keys one by one, which costs one round
+// trip for each key. It still releases them concurrently. The same applies with o.Work, o.Interrupt
+// or a wait of less than 100 ms.
 //
 // While DoAll waits for a key, it holds the earlier keys. A key that stays locked therefore also
 // delays lists without that key, so do not hold such keys during slow work. Before that

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base/builtin"
 	"github.com/reqlock/reqlock/internal/base/held"
 	"github.com/reqlock/reqlock/internal/request/ginctx"
 )
@@ -90,6 +91,10 @@ func (l *keyList) takeFreeKeys() {
 }
 
 func (l *keyList) mayTryBatch() bool {
+	if !builtin.Is(l.locker) { // A wrapper can turn a try into a wait, and lists would then deadlock.
+		return false
+	}
+
 	o := l.options
 	affectsOtherCallers := o.Work != "" || o.Interrupt
 	canWait := o.Wait >= minBatchWait && time.Now().Before(l.deadline)

@@ -46,6 +46,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/internal/base/builtin"
 	"github.com/reqlock/reqlock/internal/lockcore/listing"
 	"github.com/reqlock/reqlock/internal/lockcore/turn"
 	"github.com/reqlock/reqlock/internal/stores"
@@ -61,6 +62,8 @@ type Locker struct {
 }
 
 type storeProvider = stores.Provider
+
+func init() { builtin.Mark[*Locker]() }
 
 var _ lock.Locker = (*Locker)(nil)
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/redis/go-redis/v9"
 
+	"github.com/reqlock/reqlock/internal/base/builtin"
 	"github.com/reqlock/reqlock/internal/records"
 	"github.com/reqlock/reqlock/internal/redis/expiry"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
@@ -46,6 +47,8 @@ type Locker struct {
 }
 
 type storeProvider = stores.Provider
+
+func init() { builtin.Mark[*Locker]() }
 
 // A recordStore owns the Locker's queue of failed writes, which the quota store shares.
 type recordStore struct {

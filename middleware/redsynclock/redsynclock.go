@@ -42,6 +42,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/builtin"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/redis/expiry"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
@@ -157,6 +158,8 @@ func checkQuorum(clients []redis.UniversalClient) error {
 }
 
 type storeProvider = stores.Provider
+
+func init() { builtin.Mark[*Locker]() }
 
 // WithStorePrefix sets the start of the Redis keys of records, streams and budgets, which
 // constructors such as replay.For store through this Locker. The default is "reqlock:". With

@@ -35,6 +35,7 @@ import (
 	"github.com/go-zookeeper/zk"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/base/builtin"
 	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/lockcore"
 	"github.com/reqlock/reqlock/internal/stores"
@@ -51,6 +52,8 @@ type Locker struct {
 }
 
 type storeProvider = stores.Provider
+
+func init() { builtin.Mark[*Locker]() }
 
 var _ lock.Locker = (*Locker)(nil)
 
