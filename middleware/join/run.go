@@ -91,6 +91,9 @@ func (r *run) WriteFailed() {
 // StopPacing lets the handler continue for resumed clients while all viewers are stalled.
 func (r *run) StopPacing() { r.transcript.StopPacing() }
 
+// WriteAheadAfter implements [optional.ResumableRun].
+func (r *run) WriteAheadAfter(limit time.Duration) { r.transcript.WriteAheadAfter(limit) }
+
 // These methods implement [optional.ClosableRun].
 func (r *run) Close()           { r.stopped() }
 func (r *run) CloseWhenRemote() { r.closeWhenRemote = true }

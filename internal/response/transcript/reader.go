@@ -256,15 +256,7 @@ func (t *Transcript) await(offset int64) {
 	defer timer.Stop()
 	timedOut := false
 	for p.slow > 0 && !timedOut {
-		wake := make(chan struct{})
-		t.writerWake = wake
-		t.mu.Unlock()
-		select {
-		case <-wake:
-		case <-timer.C:
-			timedOut = true
-		}
-		t.mu.Lock()
+		timedOut = t.sleepWriter(timer.C)
 	}
 
 	p.left -= time.Since(begun)

@@ -45,6 +45,7 @@ type Transcript struct {
 	furthestStale bool          // whether that reader has left
 	writerWake    chan struct{} // closed to wake Write; nil if Write is not waiting
 	patience      patience
+	stall         stall
 	deadline      writeDeadline
 	unpaced       bool // set by StopPacing
 	eager         bool // set by WriteAhead
@@ -116,65 +117,9 @@ func appendTo[T []byte | string](t *Transcript, p T) (int, error) {
 	}
 	t.account()
 
-	for t.writerMustWait() {
-		wake := make(chan struct{})
-		t.writerWake = wake
-		t.mu.Unlock()
-		<-wake
-		t.mu.Lock()
-	}
+	t.awaitFastestReader()
 	t.mu.Unlock()
 	return len(p), nil
-}
-
-// writerMustWait reports whether the writer is too far ahead of the fastest reader. The mutex is held.
-func (t *Transcript) writerMustWait() bool {
-	if !t.paced() {
-		return false
-	}
-	if lead := t.body.Size() - t.pace(); lead <= t.window {
-		return false
-	}
-	mayWriteAhead := t.eager && t.keepsAll()
-	return !mayWriteAhead
-}
-
-// StopPacing lets Write continue even if all readers are stalled. From then on, the fastest
-// reader can also be dropped with [ErrBehind].
-func (t *Transcript) StopPacing() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.unpaced = true
-	t.wakeWriter()
-}
-
-// WriteAhead lets Write ignore slow readers while the transcript keeps the whole body.
-func (t *Transcript) WriteAhead() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.eager = true
-}
-
-func (t *Transcript) paced() bool { return len(t.readers) > 0 && !t.unpaced }
-
-// pace returns the offset of the fastest reader. The mutex is held.
-func (t *Transcript) pace() int64 {
-	if t.furthestStale { // Recompute lazily, because all readers can leave at once.
-		t.furthestStale = false
-		t.furthest = 0
-		for r := range t.readers {
-			t.furthest = max(t.furthest, r.offset)
-		}
-	}
-	return t.furthest
-}
-
-// wakeWriter wakes a blocked Write. The mutex is held.
-func (t *Transcript) wakeWriter() {
-	if t.writerWake != nil {
-		close(t.writerWake)
-		t.writerWake = nil
-	}
 }
 
 // Flush adds a flush point.
@@ -260,7 +205,7 @@ func (t *Transcript) keepsAll() bool {
 // offset. The caller holds the mutex.
 func (t *Transcript) excess(upTo int64) (n int, start int64) {
 	start = t.start
-	if t.keepsAll() {
+	if t.keepsAll() || t.readersMustCatchUp(upTo) {
 		return 0, start
 	}
 

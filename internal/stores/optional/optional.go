@@ -66,6 +66,10 @@ type ResumableRun interface {
 
 	// StopPacing lets the handler write even if all connected clients are stalled.
 	StopPacing()
+
+	// WriteAheadAfter lets a handler that has waited for limit write ahead of its stalled clients.
+	// Unlike StopPacing, it drops no client.
+	WriteAheadAfter(limit time.Duration)
 }
 
 // A ResponseEnder is a middleware.Spending whose Reserve and Settle can run on another goroutine.
