@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/gin-gonic/gin"
@@ -164,4 +165,20 @@ func TestStartErrorsHideThePassword(t *testing.T) {
 		assert.Contains(t, p.Output(), "open missing.pem")
 		assert.NotContains(t, p.Output(), "secret")
 	}
+}
+
+func TestSilentCommitEndsAfterAMinute(t *testing.T) {
+	db := pgtest.Database(t)
+
+	synctest.Test(t, func(t *testing.T) {
+		pool := pgtest.Pool(t, db, func(c *pgxpool.Config) { c.ConnConfig.DialFunc = new(pgtest.SilentCommit).Dial })
+		s := &shop{pool: pool}
+
+		result := make(chan error, 1)
+		go func() { result <- s.transact(t.Context(), func(pgx.Tx) error { return nil }) }()
+
+		time.Sleep(time.Minute + time.Second)
+		require.Len(t, result, 1)
+		assert.ErrorIs(t, <-result, context.DeadlineExceeded)
+	})
 }

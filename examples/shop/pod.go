@@ -61,7 +61,11 @@ func (p *pod) routes(s *shop, webhookToken string) (http.Handler, error) {
 		if err != nil {
 			return nil, err
 		}
-		options := []middleware.Option{middleware.WithWait(10 * time.Second), middleware.WithReplay(recorder)}
+		options := []middleware.Option{
+			middleware.WithWait(10 * time.Second),
+			middleware.WithMaxHold(time.Minute), // A query without a reply does not keep the item locked.
+			middleware.WithReplay(recorder),
+		}
 		items.Use(ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("item"), ginlock.Value("id")), options...))
 		orders.Use(ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("order"), ginlock.Value("id")), options...))
 

@@ -106,9 +106,12 @@ func (s *shop) transact(ctx context.Context, f func(pgx.Tx) error) error {
 	if err := f(tx); err != nil {
 		return err
 	}
-	// A cancelled COMMIT stops waiting for a synchronous standby. A retry would then get a
-	// receipt that a failover can lose.
-	return tx.Commit(context.WithoutCancel(ctx))
+
+	// A cancelled COMMIT stops waiting for a synchronous standby, so a retry could get a receipt
+	// that a failover loses. The timeout frees the item for other buyers if the database goes silent.
+	commitCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Minute)
+	defer cancel()
+	return tx.Commit(commitCtx)
 }
 
 // handle returns a handler that runs act in one transaction.

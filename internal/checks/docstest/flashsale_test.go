@@ -34,6 +34,7 @@ func flashSale(locks lock.Locker, buy http.HandlerFunc) http.Handler {
 	guarded := httplock.New(locks, item,
 		middleware.WithWait(30*time.Second),
 		middleware.WithMaxQueue(300),
+		middleware.WithMaxHold(time.Minute),
 		middleware.WithBufferedBody(), // A stalled upload does not hold the item.
 		middleware.WithDetach(time.Minute))
 	mux.Handle("POST /items/{item}/buy", guarded(http.HandlerFunc(buy)))

@@ -108,7 +108,7 @@ func addCheckout(router *gin.Engine, locks lock.Locker, currentUser func(*gin.Co
 
 func addCouponCheckout(router *gin.Engine, locks lock.Locker, key keyfuncs.Func, identify, checkout gin.HandlerFunc) {
 	coupon := keyfuncs.Join(keyfuncs.Const("coupon"), keyfuncs.Fold(keyfuncs.JSON("coupon")))
-	lockUser := ginlock.New(locks, key, middleware.WithDetach(time.Minute))
+	lockUser := ginlock.New(locks, key, middleware.WithDetach(time.Minute), middleware.WithMaxHold(time.Minute))
 	lockCoupon := ginlock.New(locks, keyfuncs.FirstOf(coupon, key))
 	router.POST("/checkout", identify, lockUser, lockCoupon, checkout)
 }
