@@ -11,7 +11,8 @@
 //	})
 //
 // A [Store] is one, or three, miniredis servers. A [Link] is the network between one process and
-// those servers, and injects the faults. Without a fault, a round trip takes no time.
+// those servers, and injects the faults. Without a fault, a round trip takes no time. A [Name]
+// adds DNS and its faults.
 //
 // A bubble has these limits:
 //   - The clock stops while a goroutine waits for a mutex or spins. If the goroutine that could end

@@ -1,9 +1,11 @@
 package bubble
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
+	"os"
 	"sync"
 	"syscall"
 	"testing"
@@ -26,9 +28,11 @@ type route struct {
 	mu                       sync.Mutex
 	clients                  map[*conn]bool // the client's end of each connection
 	requestDelay, replyDelay time.Duration
+	dialDelay                time.Duration
 	holdRequests             bool
 	holdReplies              bool
-	refuse                   bool
+	dialErr                  error // the result of all dials, or nil
+	dials, runningDials      int
 	changed                  chan struct{} // closed and replaced to wake the waiting dials
 }
 
@@ -57,9 +61,14 @@ func (l *Link) To(servers ...int) *Link {
 	return part
 }
 
-// Delay sets the time that later writes need in each direction. Dials still take no time.
+// Delay sets the time that later writes need in each direction. It does not affect dials.
 func (l *Link) Delay(requests, replies time.Duration) {
 	l.update(func(r *route) { r.requestDelay, r.replyDelay = requests, replies })
+}
+
+// DelayDials sets the time that later dials need, as for a slow TLS handshake.
+func (l *Link) DelayDials(d time.Duration) {
+	l.update(func(r *route) { r.dialDelay = d })
 }
 
 // Silence holds back the bytes in both directions until [Link.Resume], and makes dials wait.
@@ -99,15 +108,45 @@ func (l *Link) HoldReplies() {
 
 // Refuse makes dials fail until [Link.Resume]. Open connections still work.
 func (l *Link) Refuse() {
-	l.update(func(r *route) { r.refuse = true })
+	l.update(func(r *route) { r.dialErr = syscall.ECONNREFUSED })
+}
+
+// ExhaustDescriptors is like [Link.Refuse], but dials fail because the process has no free file descriptor.
+func (l *Link) ExhaustDescriptors() {
+	l.update(func(r *route) { r.dialErr = os.NewSyscallError("socket", syscall.EMFILE) })
 }
 
 // Resume delivers the bytes that were held back, and lets dials succeed. It keeps the delay.
 func (l *Link) Resume() {
 	l.update(func(r *route) {
-		r.holdRequests, r.holdReplies, r.refuse = false, false, false
+		r.holdRequests, r.holdReplies, r.dialErr = false, false, nil
 		r.hold(false, false)
 	})
+}
+
+// ResumeDials is like [Link.Resume], but the open connections stay silent. After a long partition,
+// TCP can pause for up to two minutes before it retransmits their bytes.
+func (l *Link) ResumeDials() {
+	l.update(func(r *route) { r.holdRequests, r.holdReplies, r.dialErr = false, false, nil })
+}
+
+// Dials returns the number of dials so far.
+func (l *Link) Dials() (n int) {
+	l.update(func(r *route) { n += r.dials })
+	return n
+}
+
+// Sockets returns the number of running dials, plus the connections that the process has not closed.
+func (l *Link) Sockets() (n int) {
+	l.update(func(r *route) {
+		n += r.runningDials
+		for client := range r.clients {
+			if client.err == nil {
+				n++
+			}
+		}
+	})
+	return n
 }
 
 // Cut resets all open connections at both ends. It drops the bytes that have not been read.
@@ -152,7 +191,14 @@ func (l *Link) Dial(ctx context.Context, _, addr string) (net.Conn, error) {
 
 func (r *route) dial(ctx context.Context) (net.Conn, error) {
 	r.mu.Lock()
-	for r.holdRequests && !r.refuse && ctx.Err() == nil {
+	r.dials++
+	r.runningDials++
+	delay := r.dialDelay
+	r.mu.Unlock()
+	sleep(ctx, delay)
+
+	r.mu.Lock()
+	for r.holdRequests && r.dialErr == nil && ctx.Err() == nil {
 		changed := r.changed
 		r.mu.Unlock()
 		select {
@@ -161,11 +207,9 @@ func (r *route) dial(ctx context.Context) (net.Conn, error) {
 		}
 		r.mu.Lock()
 	}
+	r.runningDials--
 
-	err := ctx.Err()
-	if r.refuse {
-		err = syscall.ECONNREFUSED
-	}
+	err := cmp.Or(r.dialErr, ctx.Err())
 	if err != nil {
 		r.mu.Unlock()
 		return nil, &net.OpError{Op: "dial", Net: "tcp", Addr: r.addr, Err: err}
