@@ -21,6 +21,7 @@ type Connections struct {
 	sentinel bool     // each new connection leads to Sentinel's current master
 	open     sync.Map // set of *trackedConn
 	makeRoom func()   // called when the server refuses a connection because it is full
+	late     lateDials
 	closed   atomic.Int64
 	lastDrop atomic.Pointer[time.Time]
 

@@ -54,7 +54,7 @@ func await[T any](ctx context.Context, name string, callback func() (T, error), 
 func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections, p *pool) {
 	appDialer := o.Dialer
 	// The limit is far above the pool size, so that abandoned dials do not block new ones.
-	running := make(chan struct{}, 16*o.PoolSize)
+	running := make(chan struct{}, 16*o.PoolSize+maxLateDials)
 
 	o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
 		if lifetime.Err() != nil {
@@ -72,9 +72,8 @@ func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections,
 
 		// If the process lags, the timeout of ctx grows. A dialer cannot follow that, because it
 		// copies its deadline to the socket. So dialCtx has the longest possible timeout, and
-		// abort cancels the dial if ctx ends first.
+		// conns.late decides whether to abort the dial if ctx ends first.
 		dialCtx, abort := context.WithTimeout(context.WithoutCancel(ctx), limits.DialTimeout)
-		defer abort()
 		ctx, cancel := lag.WithTimeout(ctx, o.DialTimeout)
 		defer cancel()
 		defer context.AfterFunc(lifetime, cancel)()
@@ -82,12 +81,13 @@ func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections,
 		select {
 		case running <- struct{}{}:
 		case <-ctx.Done():
+			abort()
 			return failedConn{context.Cause(ctx)}, nil
 		}
-		conn, err := await(ctx, "dialer", func() (net.Conn, error) {
+		conn, err := conns.late.connect(ctx, func() (net.Conn, error) {
 			defer func() { <-running }()
 			return dial(dialCtx, network, addr)
-		}, closeConn)
+		}, abort)
 
 		if deadline, _ := dialCtx.Deadline(); err != nil && time.Now().After(deadline) {
 			err = lag.ErrOverloaded // without lag, ctx would have ended long ago
@@ -120,6 +120,13 @@ func (e DialError) Error() string { return e.Err.Error() }
 // Is reports whether target is [lag.ErrOverloaded], and overload has ended the dial.
 func (e DialError) Is(target error) bool {
 	return target == lag.ErrOverloaded && errors.Is(e.Err, target)
+}
+
+// IsLocalDialError reports whether a dial has failed because of DNS, or because the process has no
+// free file descriptor. Such an error says nothing about the server or the open connections.
+func IsLocalDialError(err error) bool {
+	dial, ok := base.As[DialError](err)
+	return ok && (base.Is[*net.DNSError](dial.Err) || errors.Is(dial.Err, syscall.EMFILE))
 }
 
 // A failedConn postpones a dial error until the first read or write. If the dial

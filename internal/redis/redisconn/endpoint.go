@@ -66,6 +66,9 @@ func FromOptions(o *redis.Options, timeout time.Duration, newClient func(*redis.
 		credentials: credentials{lifetime: lifetime, timeout: timeout}, lifetime: lifetime, cancel: cancel,
 	}
 	e.makeRoom = e.CloseSpare
+	if !e.sentinel { // followMaster would treat a late connection as the newest, and drop all others
+		e.late = lateDials{lifetime, make(chan struct{}, maxLateDials), make(chan net.Conn)}
+	}
 	return e
 }
 
