@@ -48,6 +48,25 @@ func TestOneSubscriptionPerProcess(t *testing.T) {
 	all.Wait()
 }
 
+// Without its subscription, a leader would look dead, and a duplicate would run the handler again.
+func TestTimeoutOfACommandKeepsTheSubscription(t *testing.T) {
+	inBubble(t, func(t *testing.T, f *fake) {
+		l := f.open()
+		acquire(t, f.peer(), "key", lock.Options{TTL: longTTL})
+		startWaiter(t.Context(), l, lock.Options{})
+		require.Len(t, f.takeCalls().Named("subscribe"), 1)
+
+		f.silence()
+		requireAcquireFails(t, l, "another", lock.Options{})
+		time.Sleep(3 * time.Second)
+		f.heal()
+		requireRecovered(t, l, "another")
+
+		assert.Len(t, f.admin.PubSubChannels(t.Context(), "*").Val(), 1)
+		assert.Empty(t, f.takeCalls().Named("subscribe"))
+	})
+}
+
 // The lease must end in time even if the grant message was delayed or lost.
 func TestGrantedLeaseEndsBeforeItExpiresInRedis(t *testing.T) {
 	const ttl = 3 * time.Second // the waiter repeats its acquire after a third of the TTL

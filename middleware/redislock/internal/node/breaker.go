@@ -146,6 +146,7 @@ func (b *Breaker) probeLoop() {
 		if !base.SleepOrWake(b.ctx, pause, wake) {
 			return
 		}
+		start := time.Now()
 		b.probeOnce()
 
 		if b.Open.IsSet() {
@@ -157,6 +158,9 @@ func (b *Breaker) probeLoop() {
 			return
 		}
 		pause = min(max(2*pause, minRecoveryPause), maxRecoveryPause)
+		if time.Since(start) >= b.health.env.Timeouts.Step {
+			pause = maxRecoveryPause // each slow probe can use up a late connection, which requests need
+		}
 		wake = b.probeNow
 	}
 }
@@ -201,7 +205,7 @@ const handshakeTrustInterval = 5 * time.Second
 var probeScript = wire.NewScript(0, "return 1")
 
 // A prober tests a server as a request would: it runs a script through the
-// application's hooks. Each probe opens a new connection.
+// application's hooks. Each probe first tries a new connection.
 type prober struct {
 	server      *Server
 	client      redisconn.Sender
@@ -223,7 +227,8 @@ func newProber(srv *Server) *prober {
 	return p
 }
 
-// probe returns nil if the server is alive, or if overload or a failing hook hides its state.
+// probe returns nil if the server is alive, or if overload, a failing hook or a local dial error
+// hides its state.
 func (p *prober) probe() error {
 	start := time.Now()
 	err := p.send()
@@ -253,8 +258,15 @@ func (p *prober) send() error {
 	p.connected.Store(false)
 	c := &Call{Build: func(*Call) wire.Command { return probeScript.Command() }}
 	p.server.execWithin(p.client, p.server.env.Timeouts.Call, []*Call{c})
-	if redisconn.IsServerFull(c.Err) { // a full server still serves its open connections
+
+	switch {
+	case redisconn.IsServerFull(c.Err): // a full server still serves its open connections
 		p.server.execWithin(p.server.holder, p.server.env.Timeouts.Call, []*Call{c})
+	case redisconn.IsLocalDialError(c.Err):
+		if !p.server.Breaker.Open.IsSet() {
+			return nil // requests need the open connections, and will show whether those work
+		}
+		p.sendOnIdleConnection(c)
 	}
 
 	if c.Outcome.Replied() {
@@ -263,4 +275,16 @@ func (p *prober) send() error {
 	}
 	p.server.Report(context.Background(), c)
 	return c.Err
+}
+
+// sendOnIdleConnection repeats c on an idle connection, if there is one. It waits as long as a
+// request, because a timeout discards all idle connections, and no dial could replace them.
+func (p *prober) sendOnIdleConnection(c *Call) {
+	srv := p.server
+	for _, client := range srv.lenders {
+		if client.PoolStats().IdleConns > 0 {
+			srv.execWithin(srv.Endpoint.WithHooks(client), srv.env.Timeouts.Call, []*Call{c})
+			return
+		}
+	}
 }
