@@ -220,6 +220,38 @@ func TestDelayedClaimAfterItsDropHasNoEffect(t *testing.T) {
 	})
 }
 
+// A tombstone also rejects the result of an older attempt, so it lasts long only if that is necessary.
+func TestOnlyADropThatFindsNoClaimLeavesALongTombstone(t *testing.T) {
+	for name, c := range map[string]struct {
+		claimArrived bool
+		lifetime     time.Duration
+	}{
+		"claim arrived":    {true, 10 * time.Second},
+		"claim on its way": {false, 2 * time.Minute},
+	} {
+		runInBubble(t, name, func(t *testing.T, f *fake) {
+			s := f.open().Records()
+			if c.claimArrived {
+				_, err := s.Claim(t.Context(), record, records.Claim{Fence: 8, Keep: time.Hour})
+				require.NoError(t, err)
+			}
+			writeOlderResult := func() bool {
+				written, err := s.Write(t.Context(), record, 7, "late result", time.Hour)
+				require.NoError(t, err)
+				return written
+			}
+
+			require.NoError(t, s.Drop(t.Context(), record, 8))
+			require.NoError(t, s.Drop(t.Context(), record, 8)) // as after a lost reply
+			time.Sleep(c.lifetime - time.Second)
+			require.False(t, writeOlderResult())
+
+			time.Sleep(2 * time.Second)
+			require.True(t, writeOlderResult())
+		})
+	}
+}
+
 // Claims must expire, because their owner may have died.
 func TestClaimsExpire(t *testing.T) {
 	inBubble(t, func(t *testing.T, f *fake) {

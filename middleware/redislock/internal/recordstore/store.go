@@ -101,9 +101,15 @@ func writeCommand(fence uint64, value string, keep time.Duration) node.BuildFunc
 	return func(c *node.Call) wire.Command { return writeScript.Command(c.Key, fence, value, wire.Millis(keep)) }
 }
 
+// maxRetransmitPause is TCP's longest pause between two retransmissions. The kernel continues to send
+// a claim after its connection was closed, so that claim can arrive long after a partition has ended.
+const maxRetransmitPause = 2 * time.Minute
+
 func dropCommand(env *node.Env, fence uint64) node.BuildFunc {
+	afterClaim := env.Timeouts.Transit
+	beforeClaim := max(afterClaim, maxRetransmitPause)
 	return func(c *node.Call) wire.Command {
-		return dropScript.Command(c.Key, fence, wire.Millis(env.Timeouts.Transit))
+		return dropScript.Command(c.Key, fence, wire.Millis(afterClaim), wire.Millis(beforeClaim))
 	}
 }
 
