@@ -28,6 +28,9 @@ const (
 
 	// minLifetime delays the replacement of a connection that fails directly after its login.
 	minLifetime = 50 * time.Millisecond
+
+	// reconnectPings is enough to start several logins, because only a later login can use a late connection.
+	reconnectPings = 4
 )
 
 // A batcher is a [transport] to one Redis process. Each of its workers has one connection, and
@@ -124,6 +127,27 @@ func (b *batcher) send(ctx context.Context, _ string, cmds []redis.Cmder) error 
 	case <-ctx.Done():
 		return b.abandon(c, start)
 	}
+}
+
+// reconnect sends pings in the background, which replace a silent connection. A request can wait for
+// a store before it takes its lock. If dials are slow, it would otherwise wait for two dials in turn.
+func (b *batcher) reconnect() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.lifetime.Err() != nil {
+		return
+	}
+
+	b.goroutines.Go(func() {
+		for range reconnectPings {
+			ctx, cancel := lag.WithTimeout(b.lifetime, b.connector.timeout)
+			err := b.send(ctx, "", []redis.Cmder{redis.NewCmd(ctx, "ping")})
+			cancel()
+			if !base.Is[noReplyError](err) {
+				return
+			}
+		}
+	})
 }
 
 // abandon ends the wait for a call whose context is done. It prefers a reply that has just arrived.

@@ -91,6 +91,9 @@ func (b *backend) observeStores(ctx context.Context, e lock.Event) {
 	case lock.BackendFailed:
 		observe := b.outageObserver(failedServer(e))
 		observe(ctx, lock.BackendFailed{Err: storeError{e.Err}})
+		if locks, ok := b.servers[0].transport.(*batcher); ok && len(b.servers) == 1 {
+			locks.reconnect()
+		}
 	case lock.BackendRecovered:
 		observe := b.outageObserver(e.Backend)
 		observe(ctx, e)
