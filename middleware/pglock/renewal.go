@@ -43,6 +43,7 @@ type renewer struct {
 func newRenewer(table lockTable) (*renewer, error) {
 	c := table.db.pool.Config()
 	c.MaxConns = 1
+	c.PrepareConn = nil // markStale applies only to the shared pool
 	pool, err := pgxpool.NewWithConfig(context.Background(), c)
 	if err != nil {
 		return nil, fmt.Errorf("pglock: %w", err)
@@ -97,7 +98,7 @@ func (r *renewer) extend(ctx context.Context, batch []renewal) (tokens []string,
 			tokens, err = pgx.CollectRows(rows, pgx.RowTo[string])
 			return err
 		}, args...)
-		retry = db.release(pool, conn, err)
+		retry = db.release(pool, conn, start, err)
 	}
 	if retry {
 		r.pool.Reset()
@@ -114,16 +115,29 @@ func (r *renewer) extend(ctx context.Context, batch []renewal) (tokens []string,
 
 // awaitAbandoned waits until ctx is done, or the timeout has passed and no caller waits any longer.
 func (r *renewer) awaitAbandoned(ctx context.Context, timeout time.Duration, batch []renewal) {
+	start := time.Now()
 	wait, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
 	<-wait.Done()
-	if wait.Err() == context.DeadlineExceeded {
-		r.table.db.pool.Reset() // the next attempt must not take a silent connection
+	if wait.Err() == context.DeadlineExceeded && r.sharedPoolMayBeSilent(start) {
+		r.table.db.markStale(start) // the next attempt must not take a silent connection
 	}
+
 	for _, call := range batch {
 		select {
 		case <-call.ended:
 		case <-ctx.Done():
 		}
 	}
+}
+
+// sharedPoolMayBeSilent reports whether a slow renewal that began at start is a reason to replace the
+// shared connections. After a failover, they can work while the renewer's connection is still
+// silent or logs in.
+func (r *renewer) sharedPoolMayBeSilent(start time.Time) bool {
+	loggingIn := r.pool.Stat().ConstructingConns() > 0
+	db := r.table.db
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	return !loggingIn && db.lastReply.Before(start)
 }

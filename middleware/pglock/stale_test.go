@@ -1,0 +1,201 @@
+package pglock_test
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/testkit/pgtest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/pglock"
+)
+
+// These tests check which connections are replaced after another connection has failed.
+
+const (
+	blockedSessions = sessions + " AND wait_event_type = 'Lock'"
+	readConns       = 3 // the connections that a Store uses for reads by default
+)
+
+// awaitBlocked waits until at least n statements wait for a lock.
+func awaitBlocked(t *testing.T, admin *pgxpool.Pool, n int) {
+	t.Helper()
+	awaitCount(t, admin, fmt.Sprintf("(SELECT FROM %s LIMIT %d) blocked", blockedSessions, n), n)
+}
+
+// blockReads keeps n connections of store in use until the caller has called finish.
+func blockReads(t *testing.T, admin *pgxpool.Pool, store *pglock.Store, n int) (finish func()) {
+	t.Helper()
+	tx := beginWith(t, admin, "LOCK TABLE reqlock_records")
+	var reads sync.WaitGroup
+	for i := range n {
+		reads.Go(func() { assertRead(t, store) })
+		awaitBlocked(t, admin, i+1)
+	}
+	return func() {
+		require.NoError(t, tx.Rollback(t.Context()))
+		reads.Wait()
+	}
+}
+
+func assertRead(t *testing.T, store *pglock.Store) {
+	_, err := store.Get(t.Context(), testRecord)
+	assert.NoError(t, err)
+}
+
+func TestFailureKeepsRunningLogins(t *testing.T) {
+	t.Parallel()
+
+	url := pgtest.Database(t)
+	admin := migrated(t, url)
+	var slow atomic.Bool
+	var slowLogins atomic.Int64
+	logins, finishLogins := context.WithCancel(t.Context())
+	defer finishLogins()
+	store := openStore(t, pgtest.Pool(t, url, func(c *pgxpool.Config) {
+		c.BeforeConnect = func(_ context.Context, c *pgx.ConnConfig) error {
+			if slow.Load() {
+				c.RuntimeParams["application_name"] = "slow"
+				slowLogins.Add(1)
+				<-logins.Done()
+			}
+			return nil
+		}
+	}))
+	finishRead := blockReads(t, admin, store, 1)
+
+	slow.Store(true)
+	var second sync.WaitGroup
+	second.Go(func() { assertRead(t, store) })
+	require.Eventually(t, func() bool { return slowLogins.Load() >= 1 }, patience, time.Millisecond)
+
+	execSQL(t, admin, "SELECT pg_terminate_backend(pid) FROM "+blockedSessions)
+	require.Eventually(t, func() bool { return slowLogins.Load() >= 2 }, patience, time.Millisecond)
+	slow.Store(false)
+	finishLogins()
+	finishRead()
+	second.Wait()
+
+	defer blockReads(t, admin, store, readConns)()
+	require.EqualValues(t, slowLogins.Load(), count(t, admin, blockedSessions+" AND application_name = 'slow'"))
+}
+
+// Such a connection can lead to a former primary that replies again.
+func TestFailureReplacesConnectionsInUse(t *testing.T) {
+	t.Parallel()
+
+	url := pgtest.Database(t)
+	admin := migrated(t, url)
+	store := openStore(t, pgtest.Pool(t, url))
+	blockReads(t, admin, store, readConns)()
+	finishReads := blockReads(t, admin, store, readConns)
+	execSQL(t, admin, "CREATE TABLE old AS SELECT pid FROM "+blockedSessions)
+	const blockedNewSessions = blockedSessions + " AND pid NOT IN (TABLE old)"
+
+	execSQL(t, admin, "SELECT pg_terminate_backend(min(pid)) FROM old")
+	awaitCount(t, admin, blockedNewSessions, 1)
+	finishReads()
+
+	defer blockReads(t, admin, store, readConns)()
+	require.Equal(t, readConns, count(t, admin, blockedNewSessions))
+}
+
+func TestCloseWaitsForBeforeCloseOfReplacedConnections(t *testing.T) {
+	t.Parallel()
+
+	url := pgtest.Database(t)
+	admin := migrated(t, url)
+	var runningHooks atomic.Int64
+	untilClose, beginClose := context.WithCancel(t.Context())
+	defer beginClose()
+	store := openStore(t, pgtest.Pool(t, url+"&application_name=idle", func(c *pgxpool.Config) {
+		c.BeforeClose = func(conn *pgx.Conn) {
+			if replaced := !conn.IsClosed() && untilClose.Err() == nil; replaced {
+				runningHooks.Add(1)
+				defer runningHooks.Add(-1)
+				<-untilClose.Done()
+				time.Sleep(200 * time.Millisecond)
+			}
+		}
+	}))
+	blockReads(t, admin, store, readConns)()
+
+	execSQL(t, admin, "SELECT pg_terminate_backend(pid) FROM "+sessions+" AND application_name = 'idle'")
+	awaitCount(t, admin, sessions+" AND application_name = 'idle'", 0)
+	assertRead(t, store)
+	require.Eventually(t, func() bool { return runningHooks.Load() > 0 }, patience, time.Millisecond)
+
+	beginClose()
+	require.NoError(t, store.Close())
+	require.Zero(t, runningHooks.Load())
+}
+
+// holdWithProxiedRenewer takes a lease on a Locker whose shared connections are open and direct.
+// The renewer's connection and all later ones go through proxy.
+func holdWithProxiedRenewer(t *testing.T, admin *pgxpool.Pool, proxy *redistest.Proxy) *pglock.Locker {
+	var useProxy atomic.Bool
+	l := open(t, pgtest.Pool(t, admin.Config().ConnString(), func(c *pgxpool.Config) {
+		c.ConnConfig.DialFunc = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			if useProxy.Load() {
+				addr = proxy.Addr()
+			}
+			return new(net.Dialer).DialContext(ctx, network, addr)
+		}
+	}))
+
+	tx := beginWith(t, admin, "LOCK TABLE reqlock_locks")
+	var calls sync.WaitGroup
+	calls.Go(func() { _, _ = l.Interrupt(t.Context(), "other") })
+	calls.Go(func() {
+		_, err := l.Acquire(t.Context(), "key", lock.Options{TTL: 6 * time.Second})
+		assert.NoError(t, err)
+	})
+	awaitBlocked(t, admin, 2)
+
+	useProxy.Store(true)
+	require.NoError(t, tx.Rollback(t.Context()))
+	calls.Wait()
+	return l
+}
+
+func TestSlowLoginOfRenewalsKeepsTheSharedConnections(t *testing.T) {
+	t.Parallel()
+	url := pgtest.Database(t)
+	admin := migrated(t, url)
+	_, proxy := proxied(t, url)
+
+	proxy.BlackHole(true)
+	holdWithProxiedRenewer(t, admin, proxy)
+	awaitRenewal(t, admin)
+}
+
+func TestSilentRenewalKeepsSharedConnectionsThatReply(t *testing.T) {
+	t.Parallel()
+	url := pgtest.Database(t)
+	admin := migrated(t, url)
+	_, proxy := proxied(t, url)
+	l := holdWithProxiedRenewer(t, admin, proxy)
+	awaitRenewal(t, admin)
+
+	proxy.BlackHole(true)
+	defer proxy.BlackHole(false)
+	traffic, stop := context.WithCancel(t.Context())
+	defer stop()
+	go func() {
+		for base.Sleep(traffic, 50*time.Millisecond) {
+			_, _ = l.Interrupt(traffic, "other")
+		}
+	}()
+	awaitRenewal(t, admin)
+}
