@@ -19,17 +19,26 @@ import (
 
 // These functions compile the code in docs/operation/redis.md and docs/operation/outages.md.
 
-func _() []redis.UniversalClient {
+func sampleClients() (*redis.Client, *redis.Client, *redis.ClusterClient) {
 	single := redis.NewClient(&redis.Options{Addr: "localhost:6379"})
 	sentinel := redis.NewFailoverClient(&redis.FailoverOptions{
 		MasterName:    "mymaster",
 		SentinelAddrs: []string{"s1:26379", "s2:26379", "s3:26379"},
 		DialTimeout:   time.Second,
 		ReadTimeout:   time.Second,
+		DialerRetries: 1,
+		MaxRetries:    -1,
 	})
-	cluster := redis.NewClusterClient(&redis.ClusterOptions{Addrs: []string{"n1:6379", "n2:6379"}})
-	return []redis.UniversalClient{single, sentinel, cluster}
+	cluster := redis.NewClusterClient(&redis.ClusterOptions{
+		Addrs:         []string{"n1:6379", "n2:6379"},
+		DialTimeout:   time.Second,
+		ReadTimeout:   time.Second,
+		DialerRetries: 1,
+	})
+	return single, sentinel, cluster
 }
+
+var _ = sampleClients // only the full tier calls it
 
 func _(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
 	local := memlock.New() // share it between all guards of a Locker

@@ -171,8 +171,9 @@ func (e *Endpoint) WatchMaster(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		// e.timeout does not apply: go-redis abandons a silent sentinel only after
-		// the application's own timeouts have passed.
+		// e.timeout does not apply, because go-redis keeps a silent sentinel if the context ends
+		// first. It tries another sentinel only after two queries have failed. Each query uses all
+		// of the application's MaxRetries and DialerRetries, so the defaults allow up to 40 dials.
 		conn, err := await(ctx, "dialer", func() (net.Conn, error) {
 			return e.Options.Dialer(ctx, "tcp", e.Options.Addr)
 		}, closeConn)

@@ -13,7 +13,8 @@
 //
 // The server can be paused, killed and restarted. [Server.Monitor] records the commands that it
 // runs, and marks those that scripts call. [Server.Commands] counts commands cheaply. A [Proxy]
-// between client and server can delay or drop data, and refuse or reset connections.
+// between client and server can delay or drop data, and refuse or reset connections. A [Dialer]
+// makes new dials hang.
 //
 // [StartSentinel], [StartCluster] and [StartMasters] start production topologies: replicas with
 // sentinels, shards, and independent masters. Each node is a [Server], so a test can kill a master

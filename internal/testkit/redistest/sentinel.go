@@ -135,6 +135,9 @@ func (s *Sentinel) Addrs() []string { return addrs(s.sentinels) }
 // Servers returns the three redis-servers, the first master first.
 func (s *Sentinel) Servers() []*Server { return slices.Clone(s.servers) }
 
+// Sentinels returns the three sentinels, in the order of Addrs.
+func (s *Sentinel) Sentinels() []*Server { return slices.Clone(s.sentinels) }
+
 // Master returns the server that most responding sentinels name as the master. It may be down.
 func (s *Sentinel) Master() *Server {
 	s.t.Helper()
