@@ -190,12 +190,15 @@ func TestSilentRenewalKeepsSharedConnectionsThatReply(t *testing.T) {
 
 	proxy.BlackHole(true)
 	defer proxy.BlackHole(false)
+	var caller sync.WaitGroup
+	defer caller.Wait()
 	traffic, stop := context.WithCancel(t.Context())
 	defer stop()
-	go func() {
+	caller.Go(func() {
 		for base.Sleep(traffic, 50*time.Millisecond) {
 			_, _ = l.Interrupt(traffic, "other")
 		}
-	}()
+	})
+
 	awaitRenewal(t, admin)
 }
