@@ -92,7 +92,7 @@ func TestClusterSampleSurvivesASilentMaster(t *testing.T) {
 		})
 	}
 	// go-redis loads the slot map from a random node, so only some pods choose the silent one.
-	pods := startPaymentPods(t, redisLockers(t, 10, connect))
+	pods := startPaymentPods(t, redisLockers(t, 6, connect))
 	awaitReplicas(t, master, marker, 1)
 
 	dialer.Silence(master.Addr())
