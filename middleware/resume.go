@@ -23,6 +23,7 @@ import (
 //
 // With [WithJoin], a handler that has waited 30 seconds for its clients continues into the buffer of
 // the shared response. It can then finish and free its key, and a client that returns gets the rest.
+// The handler keeps waiting if that buffer is full, if it renews its write deadline, or inside another guard.
 //
 // A logged stream gets "X-Accel-Buffering: no" for nginx, unless the handler has set that header.
 //

@@ -91,8 +91,9 @@ func (r *run) WriteFailed() {
 // StopPacing lets the handler continue for resumed clients while all viewers are stalled.
 func (r *run) StopPacing() { r.transcript.StopPacing() }
 
-// WriteAheadAfter implements [optional.ResumableRun].
-func (r *run) WriteAheadAfter(limit time.Duration) { r.transcript.WriteAheadAfter(limit) }
+// These methods implement [optional.ResumableRun].
+func (r *run) WriteAheadAfter(limit time.Duration)    { r.transcript.WriteAheadAfter(limit) }
+func (r *run) CatchingUp(maxPause time.Duration) bool { return r.transcript.CatchingUp(maxPause) }
 
 // These methods implement [optional.ClosableRun].
 func (r *run) Close()           { r.stopped() }

@@ -33,8 +33,8 @@ const maxKeys = 1000
 // bursts of lists need more, because all calls of a process share 32 extra goroutines.
 //
 // If l is your own Locker or a wrapper, DoAll acquires the keys one by one, which costs one round
-// trip for each key. It still releases them concurrently. The same applies with o.Work, o.Interrupt
-// or a wait of less than 100 ms.
+// trip for each key. It also does so with o.Work, o.Interrupt or a wait of less than 100 ms. The
+// releases are always concurrent.
 //
 // While DoAll waits for a key, it holds the earlier keys. A key that stays locked therefore also
 // delays lists without that key, so do not hold such keys during slow work. Before that

@@ -2,13 +2,6 @@ package transcript
 
 import "time"
 
-// A stall is the state behind [Transcript.WriteAheadAfter].
-type stall struct {
-	limit  time.Duration // 0: Write waits without a limit
-	timer  *time.Timer   // nil until Write waits; used only by the writer
-	passed bool          // whether one wait has reached the limit
-}
-
 // StopPacing lets Write continue even if all readers are stalled. From then on, the fastest
 // reader can also be dropped with [ErrBehind].
 func (t *Transcript) StopPacing() {
@@ -25,41 +18,25 @@ func (t *Transcript) WriteAhead() {
 	t.eager = true
 }
 
-// WriteAheadAfter is like WriteAhead, but takes effect only after one Write has waited for limit.
-func (t *Transcript) WriteAheadAfter(limit time.Duration) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.stall.limit = limit
-}
-
 // awaitFastestReader waits while the writer is too far ahead. The caller holds the mutex, which
 // awaitFastestReader releases during the wait.
 func (t *Transcript) awaitFastestReader() {
 	if !t.writerMustWait() {
+		t.stall.noteWrite()
 		return
 	}
 
-	var stalled <-chan time.Time
-	if t.stall.limit > 0 && !t.deadline.isRenewed() {
-		stalled = t.stall.startTimer()
+	var stallTimeout <-chan time.Time
+	if t.stall.limit > 0 && !t.stall.hasBegun() {
+		stallTimeout = t.stall.startTimer()
 		defer t.stall.timer.Stop()
 	}
 
 	for t.writerMustWait() {
-		if timedOut := t.sleepWriter(stalled); timedOut {
-			t.stall.passed = true
+		if timedOut := t.sleepWriter(stallTimeout); timedOut {
+			t.stall.start = time.Now()
 		}
 	}
-}
-
-// startTimer reuses one timer, because each write of a fast handler can wait.
-func (s *stall) startTimer() <-chan time.Time {
-	if s.timer == nil {
-		s.timer = time.NewTimer(s.limit)
-	} else {
-		s.timer.Reset(s.limit)
-	}
-	return s.timer.C
 }
 
 // writerMustWait reports whether the writer is too far ahead of the fastest reader. The mutex is held.
@@ -67,14 +44,8 @@ func (t *Transcript) writerMustWait() bool {
 	if !t.outrunsReaders(t.body.Size()) {
 		return false
 	}
-	mayWriteAhead := (t.eager || t.stall.passed) && t.keepsAll()
+	mayWriteAhead := (t.eager || t.mayIgnoreStall()) && t.keepsAll()
 	return !mayWriteAhead
-}
-
-// readersMustCatchUp reports whether the writer has reached offset only by passing a stall. Nothing
-// may be discarded then, or the slower of two paused readers would be dropped. The mutex is held.
-func (t *Transcript) readersMustCatchUp(offset int64) bool {
-	return t.stall.passed && t.outrunsReaders(offset)
 }
 
 // outrunsReaders reports whether offset is beyond the window of the fastest reader. The mutex is held.

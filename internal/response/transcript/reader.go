@@ -137,6 +137,7 @@ func (t *Transcript) advanced(r *Reader, from int64) {
 	t.reached(from, r.offset)
 	if r.offset > t.furthest {
 		t.furthest = r.offset
+		t.stall.noteRead()
 		t.wakeWriter()
 	}
 }
@@ -239,6 +240,7 @@ func (t *Transcript) await(offset int64) {
 		p.left = maxPatience
 		p.size = size + t.limit.Bytes
 	}
+	p.left += t.stall.takeGained()
 
 	p.target = offset
 	p.slow = 0

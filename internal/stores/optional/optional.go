@@ -70,6 +70,10 @@ type ResumableRun interface {
 	// WriteAheadAfter lets a handler that has waited for limit write ahead of its stalled clients.
 	// Unlike StopPacing, it drops no client.
 	WriteAheadAfter(limit time.Duration)
+
+	// CatchingUp reports whether the handler waits only because it has written ahead of clients that
+	// are reading again. A client that has read nothing for maxPause counts as stalled.
+	CatchingUp(maxPause time.Duration) bool
 }
 
 // A ResponseEnder is a middleware.Spending whose Reserve and Settle can run on another goroutine.

@@ -2,6 +2,7 @@ package transcript_test
 
 import (
 	"io"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -9,7 +10,10 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/guard/memlimit"
+	"github.com/reqlock/reqlock/internal/response/blocks"
 	"github.com/reqlock/reqlock/internal/response/transcript"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 )
 
 const (
@@ -36,7 +40,7 @@ func sleepAndWait(d time.Duration) {
 	synctest.Wait()
 }
 
-func TestWriterPassesPausedReadersUpToTheLimitAndDropsNone(t *testing.T) {
+func TestWriterWritesAheadUpToTheLimitAndDropsNoReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const keep, size = 256 * kib, 1024 * kib
 		tr := newTranscript(keep)
@@ -62,6 +66,54 @@ func TestWriterPassesPausedReadersUpToTheLimitAndDropsNone(t *testing.T) {
 	})
 }
 
+func TestSlowerReaderKeepsTheTimeThatTheWriterHasGained(t *testing.T) {
+	const keep, size, writeTime = 256 * kib, 512 * kib, 100 * time.Millisecond
+
+	// The writer needs 19 s from the start of the stall to its limit.
+	for delay, want := range map[time.Duration]error{19 * time.Second: io.EOF, time.Minute: transcript.ErrBehind} {
+		synctest.Test(t, func(t *testing.T) {
+			tr := newTranscript(keep)
+			tr.WriteAheadAfter(stallLimit)
+			first, second := newReader(t, tr), newReader(t, tr)
+			go func() {
+				for range size / kib {
+					time.Sleep(writeTime)
+					_, _ = tr.Write(make([]byte, kib))
+				}
+				tr.Complete(nil)
+			}()
+			time.Sleep(time.Hour)
+
+			firstResult := make(chan copied)
+			go func() { firstResult <- read(t.Context(), first) }()
+			time.Sleep(delay)
+			assert.Equal(t, want, read(t.Context(), second).err, "after %v", delay)
+			assert.Equal(t, size, len((<-firstResult).body))
+		})
+	}
+}
+
+func TestWriterLeavesMemoryForOtherResponsesInAStall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		pool := memlimit.Responses.NewPool(plenty / 2)
+		tr := transcript.New(blocks.Limit{Bytes: plenty}, pool)
+		tr.WriteAheadAfter(stallLimit)
+		newReader(t, tr)
+
+		noise := []byte(sitetest.Noise(plenty))
+		go func() {
+			for piece := range slices.Chunk(noise, kib) {
+				_, _ = tr.Write(piece)
+			}
+			tr.Complete(nil)
+		}()
+
+		sleepAndWait(time.Hour)
+		assert.True(t, pool.NearlyFull())
+		assert.False(t, pool.Full())
+	})
+}
+
 func TestSlowReaderStillSetsThePace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tr := newTranscript(plenty)
@@ -80,17 +132,18 @@ func TestSlowReaderStillSetsThePace(t *testing.T) {
 	})
 }
 
-func TestWriterThatRenewsItsDeadlinePassesNoReader(t *testing.T) {
+func TestWriterThatRenewsItsDeadlineDoesNotWriteAhead(t *testing.T) {
 	for deadlines, want := range map[int]int{1: plenty / 2, 2: 64 * kib} {
 		synctest.Test(t, func(t *testing.T) {
 			tr := newTranscript(plenty)
 			tr.WriteAheadAfter(stallLimit)
 			newReader(t, tr)
+			written := writeInBackground(tr, plenty/2)
+			synctest.Wait()
+
 			for range deadlines {
 				tr.SetWriteDeadline(time.Now().Add(time.Hour))
 			}
-
-			written := writeInBackground(tr, plenty/2)
 			sleepAndWait(stallLimit)
 			assert.Equal(t, want, *written, "%d deadlines", deadlines)
 		})
