@@ -162,13 +162,7 @@ func (req *request) lookUp() (out outcome, done bool) {
 		return outcome{}, false
 	}
 
-	err := req.replay()
-	if isReused(err) {
-		if changed := req.identifyWithOtherAccept(); changed {
-			err = req.replay()
-		}
-	}
-
+	err := req.tryVariants(req.replay)
 	switch {
 	case err == nil, errors.Is(err, ErrBrokenOff):
 		return req.replayed(err), true
@@ -266,12 +260,7 @@ func (req *request) claimRecord() (out outcome, done bool) {
 
 	err := context.Cause(req.ctx)
 	if err == nil {
-		req.claim, err = req.sendClaim()
-	}
-	if isReused(err) { // At lookUp, the earlier attempt was still waiting for the key.
-		if changed := req.identifyWithOtherAccept(); changed {
-			req.claim, err = req.sendClaim()
-		}
+		err = req.tryVariants(req.sendClaim) // At lookUp, the earlier attempt may have had no record yet.
 	}
 	detachesAtClaim := req.stream == nil && req.guard.detach == 0 // otherwise in acquire or detachHandler
 	if req.claim != nil && detachesAtClaim {
@@ -299,9 +288,11 @@ func (req *request) claimRecord() (out outcome, done bool) {
 	}
 }
 
-func (req *request) sendClaim() (Claim, error) {
+// sendClaim calls Recorder.Claim, and sets req.claim.
+func (req *request) sendClaim() (err error) {
 	fence := operation.Fence(req.holder().lease)
-	return req.guard.recorder.Claim(req.w, req.r.WithContext(req.ctx), req.entry.Entry, fence)
+	req.claim, err = req.guard.recorder.Claim(req.w, req.r.WithContext(req.ctx), req.entry.Entry, fence)
+	return err
 }
 
 // storeRecord replaces the claim with the response, or drops the claim if the handler did not run.

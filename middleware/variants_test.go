@@ -57,7 +57,65 @@ func TestRetryMayDifferInAnAcceptThatRepeatsTheContentType(t *testing.T) {
 	}
 }
 
-func TestRetryWithAnAddedAcceptFindsTheUnfinishedAttempt(t *testing.T) {
+const (
+	firefox  = "Mozilla/5.0 (X11; Linux x86_64; rv:153.0) Gecko/20100101 Firefox/153.0"
+	chromium = "Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0 Safari/537.36"
+)
+
+// attemptWithPriority is like attemptWithAccept for a browser.
+func attemptWithPriority(browser, priority, body string) *http.Request {
+	r := attemptWithAccept("*/*", body)
+	r.Header.Set("User-Agent", browser)
+	if priority != "" {
+		r.Header.Set("Priority", priority)
+	}
+	return r
+}
+
+func TestRetryFromFirefoxMayDifferInPriority(t *testing.T) {
+	for name, c := range map[string]struct {
+		browser, first, retry, retryBody, retryCookie string
+		replayed                                      bool
+	}{
+		"click, then fetch":          {firefox, "u=0", "u=4", "{}", "", true},
+		"click, then XMLHttpRequest": {firefox, "u=0", "", "{}", "", true},
+		"fetch, then click":          {firefox, "u=4", "u=0", "{}", "", true},
+		"XMLHttpRequest, then click": {firefox, "", "u=0", "{}", "", true},
+		"another body":               {firefox, "u=0", "u=4", "[]", "", false},
+		"another cookie":             {firefox, "u=0", "u=4", "{}", "session=eve", false},
+		"another browser":            {chromium, "u=0", "u=4", "{}", "", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			g := newGuard(t, memlock.New(), withRecords())
+			handler := numbered()
+			recordResponse(g, attemptWithPriority(c.browser, c.first, "{}"), handler)
+
+			retry := attemptWithPriority(c.browser, c.retry, c.retryBody)
+			if c.retryCookie != "" {
+				retry.Header.Set("Cookie", c.retryCookie)
+			}
+			w := recordResponse(g, retry, handler)
+			assert.Equal(t, c.retry, retry.Header.Get("Priority"))
+			if c.replayed {
+				assert.Equal(t, "1", w.Body.String())
+			} else {
+				assert.Equal(t, http.StatusUnprocessableEntity, w.Code)
+			}
+		})
+	}
+}
+
+func TestRetryWithAChangedHeaderFindsTheUnfinishedAttempt(t *testing.T) {
+	t.Run("Accept", func(t *testing.T) {
+		testRetryFindsTheUnfinishedAttempt(t, "", jsonType, func(accept string) *http.Request { return attemptWithAccept(accept, "{}") })
+	})
+	t.Run("Priority", func(t *testing.T) {
+		testRetryFindsTheUnfinishedAttempt(t, "u=4", "u=0", func(priority string) *http.Request { return attemptWithPriority(firefox, priority, "{}") })
+	})
+}
+
+// attempt returns a request in which the changing header has the given value.
+func testRetryFindsTheUnfinishedAttempt(t *testing.T, firstValue, retryValue string, attempt func(string) *http.Request) {
 	for name, c := range map[string]struct {
 		opts       []middleware.Option
 		firstWaits bool
@@ -78,14 +136,14 @@ func TestRetryWithAnAddedAcceptFindsTheUnfinishedAttempt(t *testing.T) {
 
 				first := make(chan *httptest.ResponseRecorder)
 				go func() {
-					first <- recordResponse(g, attemptWithAccept("", "{}"), func(w http.ResponseWriter, _ *http.Request) {
+					first <- recordResponse(g, attempt(firstValue), func(w http.ResponseWriter, _ *http.Request) {
 						time.Sleep(time.Second)
 						write(w, "paid")
 					})
 				}()
 				synctest.Wait()
 
-				retry := recordResponse(g, attemptWithAccept(jsonType, "{}"), nothing)
+				retry := recordResponse(g, attempt(retryValue), nothing)
 				require.Equal(t, "paid", (<-first).Body.String())
 				assert.Contains(t, retry.Body.String(), c.want)
 			})
