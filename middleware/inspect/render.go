@@ -16,7 +16,10 @@ var (
 	//go:embed page.html
 	pageSource string
 	//go:embed page.css
-	style string
+	styleSource string
+
+	// A vendor folder can have CRLF line endings, but a browser hashes the style with LF.
+	style = strings.ReplaceAll(styleSource, "\r\n", "\n")
 
 	pageTemplate = template.Must(template.New("page").Funcs(template.FuncMap{"link": link}).Parse(pageSource))
 
