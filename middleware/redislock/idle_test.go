@@ -3,13 +3,16 @@ package redislock_test
 import (
 	"context"
 	"fmt"
+	"net"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/runs"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock"
@@ -136,6 +139,55 @@ func TestClosedConnectionsDoNotFailTheInspector(t *testing.T) {
 		require.NoError(t, err)
 		assert.True(t, released)
 	})
+}
+
+// A windowsConn exposes a socket that always passes the check of go-redis, because go-redis checks
+// no idle connection on Windows.
+type windowsConn struct{ net.Conn }
+
+func (windowsConn) SyscallConn() (syscall.RawConn, error) { return uncheckedSocket{}, nil }
+
+type uncheckedSocket struct{}
+
+func (uncheckedSocket) Control(func(uintptr)) error    { return nil }
+func (uncheckedSocket) Read(func(uintptr) bool) error  { return nil }
+func (uncheckedSocket) Write(func(uintptr) bool) error { return nil }
+
+func TestClosedConnectionsDoNotFailASharedResponseOnWindows(t *testing.T) {
+	for name, command := range map[string]func(ctx context.Context, link runs.Link, run string) error{
+		"Send": func(ctx context.Context, link runs.Link, run string) error {
+			return link.Send(ctx, runs.Message{Key: "key", Run: run, Text: "any text"})
+		},
+		"Append": func(ctx context.Context, link runs.Link, _ string) error {
+			return link.Stream("key", "name").Append(ctx, []runs.Entry{{Number: 1, Data: "a"}}, 0, time.Minute)
+		},
+		"Read": func(ctx context.Context, link runs.Link, _ string) error {
+			_, err := link.Stream("key", "name").Read(ctx, 0, time.Millisecond)
+			return err
+		},
+	} {
+		runInBubble(t, name, func(t *testing.T, f *fake) {
+			l := f.openWith(f.clientWithDialer(4, func(ctx context.Context) (net.Conn, error) {
+				conn, err := f.link.Dial(ctx, "tcp", f.addr)
+				return windowsConn{conn}, err
+			}))
+
+			equal := lock.Options{TTL: longTTL, Work: "work"}
+			acquire(t, f.peer(), "key", equal)
+			_, err := l.Acquire(t.Context(), "key", equal)
+			var leader *lock.SameError
+			require.ErrorAs(t, err, &leader)
+
+			f.delay(10 * time.Millisecond)
+			each(t, 4, func(int) { // opens several connections
+				assert.NoError(t, command(t.Context(), l.Runs(), leader.Run))
+			})
+
+			settle()
+			f.cut()
+			assert.NoError(t, command(t.Context(), l.Runs(), leader.Run))
+		})
+	}
 }
 
 func TestInspectorDoesNotRepeatACommandDuringAnOutage(t *testing.T) {

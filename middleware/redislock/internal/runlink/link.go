@@ -67,8 +67,8 @@ func (l *link) Send(ctx context.Context, m runs.Message) error {
 		return errNoAddress
 	}
 	var subscribers int64
-	err := l.newStream(m.Key, m.Run).do(ctx, l.router.Env.Timeouts.Step, func(ctx context.Context, srv *node.Server) (err error) {
-		subscribers, err = srv.StreamWriter.Publish(ctx, l.hub.Prefix+address, m.Run+" "+m.Text).Result()
+	err := l.newStream(m.Key, m.Run).do(ctx, l.router.Env.Timeouts.Step, writerOf, func(ctx context.Context, client *redis.Client) (err error) {
+		subscribers, err = client.Publish(ctx, l.hub.Prefix+address, m.Run+" "+m.Text).Result()
 		return err
 	})
 	if err == nil && subscribers == 0 && !l.router.IsCluster { // a Cluster node counts only its own subscribers
@@ -106,8 +106,8 @@ type stream struct {
 func entryID(number uint64) string { return strconv.FormatUint(number, 10) + "-0" }
 
 func (s *stream) Append(ctx context.Context, entries []runs.Entry, from uint64, life time.Duration) error {
-	return s.do(ctx, s.router.Env.Timeouts.Step, func(ctx context.Context, srv *node.Server) error {
-		cmds, _ := srv.StreamWriter.Pipelined(ctx, func(p redis.Pipeliner) error {
+	return s.do(ctx, s.router.Env.Timeouts.Step, writerOf, func(ctx context.Context, client *redis.Client) error {
+		cmds, _ := client.Pipelined(ctx, func(p redis.Pipeliner) error {
 			for i, e := range entries {
 				add := redis.XAddArgs{Stream: s.key, ID: entryID(e.Number), Values: []any{"", e.Data}}
 				if i == len(entries)-1 && from > 1 {
@@ -131,8 +131,8 @@ func (s *stream) Append(ctx context.Context, entries []runs.Entry, from uint64, 
 
 func (s *stream) Read(ctx context.Context, after uint64, wait time.Duration) (entries []runs.Entry, err error) {
 	var reply []redis.XStream
-	err = s.do(ctx, wait+s.router.Env.Timeouts.Step, func(ctx context.Context, srv *node.Server) (err error) {
-		reply, err = srv.StreamReader.XRead(ctx, &redis.XReadArgs{Streams: []string{s.key, entryID(after)}, Count: 256, Block: wait}).Result()
+	err = s.do(ctx, wait+s.router.Env.Timeouts.Step, readerOf, func(ctx context.Context, client *redis.Client) (err error) {
+		reply, err = client.XRead(ctx, &redis.XReadArgs{Streams: []string{s.key, entryID(after)}, Count: 256, Block: wait}).Result()
 		if errors.Is(err, redis.Nil) {
 			return nil
 		}
@@ -154,9 +154,16 @@ func (s *stream) Read(ctx context.Context, after uint64, wait time.Duration) (en
 	return entries, nil
 }
 
-// do calls send with the stream's server. It retries any failure once, and redirects
-// until the timeout.
-func (s *stream) do(ctx context.Context, timeout time.Duration, send func(context.Context, *node.Server) error) (err error) {
+// A clientOf selects one of a server's clients. Blocking reads have their own connections.
+type clientOf func(*node.Server) *redis.Client
+
+func readerOf(srv *node.Server) *redis.Client { return srv.StreamReader }
+func writerOf(srv *node.Server) *redis.Client { return srv.StreamWriter }
+
+// do calls send with a client of the stream's server. It retries any failure once, and redirects
+// until the timeout. It also tries the next connection if Redis has closed an idle one, because
+// go-redis does not check idle connections on Windows.
+func (s *stream) do(ctx context.Context, timeout time.Duration, choose clientOf, send func(context.Context, *redis.Client) error) (err error) {
 	ctx, cancel := lag.WithTimeout(ctx, timeout)
 	defer cancel()
 
@@ -169,7 +176,8 @@ func (s *stream) do(ctx context.Context, timeout time.Duration, send func(contex
 
 	env := s.router.Env
 	for retried := false; !env.Closed(); retried = true {
-		err = send(ctx, s.server)
+		client := choose(s.server)
+		err = s.server.RetryIfClosed(client, func() error { return send(ctx, client) })
 		switch {
 		case err == nil:
 			return nil
