@@ -17,6 +17,8 @@ import (
 	"sync"
 
 	"github.com/gin-gonic/gin"
+
+	"github.com/reqlock/reqlock/internal/response/respwriter"
 )
 
 // enteredKey marks a request on an unknown gin, until router.HandleContext clears gin's values.
@@ -78,7 +80,14 @@ type client struct {
 	gin.ResponseWriter
 	mu     sync.Mutex // held during each of those calls, and for a whole pause
 	paused bool       // whether a pause holds mu
+
+	flushed bool // whether the handlers have flushed through a stoppableWriter
 }
+
+var _ respwriter.FlushTracker = (*client)(nil)
+
+// Flushed implements [respwriter.FlushTracker] for a guard that does not wrap w.
+func (w *client) Flushed() bool { return w.flushed }
 
 // beginForwardPause reserves gin's writer for the handlers' goroutine. It waits for a call in
 // progress, and returns with w.mu locked.

@@ -86,7 +86,7 @@ func (h *handlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (h *handlers) runOnGinWriter(ctx context.Context) {
 	w := h.client.ResponseWriter
 	if _, held := lock.From(ctx); held {
-		h.stoppable = stoppableWriter{ResponseWriter: w, ctx: ctx, late: &h.late}
+		h.stoppable = stoppableWriter{ResponseWriter: w, client: &h.client, ctx: ctx, late: &h.late}
 		w = &h.stoppable
 	}
 

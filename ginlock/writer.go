@@ -249,9 +249,10 @@ func (l *lateResponse) begin(w gin.ResponseWriter, status int) {
 // c.Stream ends, a [respwriter.LateError] is discarded, and a [respwriter.LateOK] waits for its body.
 type stoppableWriter struct {
 	gin.ResponseWriter
-	ctx   context.Context // the handlers' context, which is cancelled at the latest on release
-	late  *lateResponse
-	burst lag.Burst
+	client *client
+	ctx    context.Context // the handlers' context, which is cancelled at the latest on release
+	late   *lateResponse
+	burst  lag.Burst
 }
 
 func (w *stoppableWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
@@ -291,6 +292,7 @@ func (w *stoppableWriter) Flush() {
 	w.late.Flushed()
 	if !w.discards() {
 		w.ResponseWriter.Flush()
+		w.client.flushed = true
 	}
 }
 

@@ -164,6 +164,8 @@ func (req *request) join() outcome {
 // share calls the Sharer with the writer of a Tap, and aborts the response if the handler has panicked.
 func (req *request) share(w http.ResponseWriter, r *http.Request, call Call) (led bool, err error) {
 	w, sent := respwriter.Monitor(w)
+	req.progress = sent
+
 	panicked := true
 	defer func() { req.abortShared(sent, panicked) }()
 

@@ -12,6 +12,7 @@ import (
 	"github.com/reqlock/reqlock/internal/guard/telemetry"
 	"github.com/reqlock/reqlock/internal/request/reqbody"
 	"github.com/reqlock/reqlock/internal/response/detach"
+	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -77,6 +78,9 @@ type request struct {
 	panicked          handlerPanic
 	inStream          bool // whether the handler has left a stream that has begun and is not complete
 	handled           handledRequest
+
+	// runHandler or share
+	progress respwriter.Progress // progress of the response to the client; nil before those stages
 }
 
 func (g *Guard) newRequest(w http.ResponseWriter, r *http.Request, next http.Handler) request {

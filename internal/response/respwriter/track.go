@@ -19,6 +19,26 @@ type Progress interface {
 	Size() int   // body bytes
 }
 
+// A FlushTracker is a [Progress] that also records flushes.
+type FlushTracker interface {
+	// Flushed reports whether the response has been flushed.
+	Flushed() bool
+}
+
+var _ FlushTracker = (*Writer)(nil)
+
+// http2BufferSize is the size of the buffer in which net/http's HTTP/2 server collects a body.
+const http2BufferSize = 4 << 10
+
+// HTTP2HoldsHeader reports whether net/http's HTTP/2 server has not yet sent the header of a response.
+// That server sends it at the first flush, or when its buffer overflows. The result is an estimate,
+// because outer middleware can buffer, compress or flush the response.
+func HTTP2HoldsHeader(p Progress) bool {
+	tracker, ok := p.(FlushTracker)
+	flushed := ok && tracker.Flushed()
+	return !flushed && p.Size() <= http2BufferSize
+}
+
 // SentLength returns the Content-Length that the client received, or "" if there was none or
 // it is unknown. The current header can differ: gin-contrib/gzip, for example, sets the
 // length after the body, even if the body is incomplete.
