@@ -368,28 +368,35 @@ func TestBodyReadByOuterMiddleware(t *testing.T) {
 		sniff   = func(r *http.Request) { b := bufio.NewReader(r.Body); _, _ = b.Peek(4); r.Body = io.NopCloser(b) }
 	)
 
+	type bodyState int
+	const (
+		parsed   bodyState = iota // The guard compares the parsed form.
+		readable                  // The guard can read the whole body.
+		consumed                  // The guard notices the loss when it reads the body.
+		removed                   // The guard notices the loss without a read.
+	)
 	for _, tt := range []struct {
 		name    string
 		payload payload
 		outer   steps
-		visible bool
+		state   bodyState
 	}{
-		{"parsed form", form, steps{parse}, true},
-		{"parsed multipart form", file, steps{parse}, true},
-		{"restored", form, steps{restore}, true},
-		{"sniffed", form, steps{sniff}, true},
-		{"decompressed", zipped, steps{unzip}, true},
-		{"decompressed and wrapped", zipped, steps{unzip, hide, limit}, true},
-		{"decompressed into memory", zipped, steps{unzip, restore}, true},
-		{"drained", form, steps{drain}, false},
-		{"drained and closed", form, steps{drain, func(r *http.Request) { r.Body.Close() }}, false},
-		{"drained and removed", form, steps{drain, func(r *http.Request) { r.Body = http.NoBody }}, false},
-		{"drained and wrapped", form, steps{drain, hide}, false},
-		{"drained before parsing", form, steps{drain, parse}, false},
-		{"drained before restoring", form, steps{drain, restore}, false},
-		{"partly read", form, steps{limit, hide, nibble}, false},
-		{"partly read after restoring", form, steps{restore, nibble}, false},
-		{"partly read after decompressing", zipped, steps{unzip, nibble}, false},
+		{"parsed form", form, steps{parse}, parsed},
+		{"parsed multipart form", file, steps{parse}, parsed},
+		{"restored", form, steps{restore}, readable},
+		{"sniffed", form, steps{sniff}, readable},
+		{"decompressed", zipped, steps{unzip}, readable},
+		{"decompressed and wrapped", zipped, steps{unzip, hide, limit}, readable},
+		{"decompressed into memory", zipped, steps{unzip, restore}, readable},
+		{"drained", form, steps{drain}, consumed},
+		{"drained and closed", form, steps{drain, func(r *http.Request) { r.Body.Close() }}, consumed},
+		{"drained and removed", form, steps{drain, func(r *http.Request) { r.Body = http.NoBody }}, removed},
+		{"drained and wrapped", form, steps{drain, hide}, consumed},
+		{"drained before parsing", form, steps{drain, parse}, consumed},
+		{"drained before restoring", form, steps{drain, restore}, consumed},
+		{"partly read", form, steps{limit, hide, nibble}, consumed},
+		{"partly read after restoring", form, steps{restore, nibble}, consumed},
+		{"partly read after decompressing", zipped, steps{unzip, nibble}, consumed},
 	} {
 		for _, p := range protocols[:2] {
 			for _, chunked := range []bool{false, true} {
@@ -417,19 +424,31 @@ func TestBodyReadByOuterMiddleware(t *testing.T) {
 						return a
 					}
 
+					needsRead := tt.state == readable || tt.state == consumed
+					lost := tt.state == consumed || tt.state == removed
+					unkeyedProblem := ""
+					if chunked && needsRead {
+						unkeyedProblem = "replay/body_length_unknown"
+					} else if lost {
+						unkeyedProblem = "guard/body_consumed"
+					}
+
 					require.Equal(t, "1", pay("bob").Text)
+					require.Equal(t, unkeyedProblem, seen.Problems())
 					require.Equal(t, "2", pay("eve").Text)
-					if !tt.visible {
+					before := seen.Problems()
+
+					if lost {
 						require.Equal(t, http.StatusInternalServerError, pay("bob", "k").StatusCode)
+						require.Equal(t, before+" guard/body_consumed", seen.Problems())
 						require.Equal(t, "3", pay("bob").Text)
-						require.Len(t, guardtest.Of[lock.Degraded](&seen), 1)
 						return
 					}
 
 					require.Equal(t, "3", pay("bob", "k").Text)
 					require.Equal(t, "3", pay("bob", "k").Text)
 					require.Equal(t, http.StatusUnprocessableEntity, pay("eve", "k").StatusCode)
-					require.Empty(t, guardtest.Of[lock.Degraded](&seen))
+					require.Equal(t, before, seen.Problems())
 				})
 			}
 		}

@@ -55,7 +55,11 @@ func (req *request) classify() (err error) {
 	}
 
 	keyed := plan.Key != ""
-	plan.Records = plan.Records && (keyed || shareable(r))
+	if plan.Records && !keyed {
+		req.warnIfNotRecordable()
+		plan.Records = shareable(r)
+	}
+
 	comparesRequests := joinable || plan.Records || g.grace > 0
 	if !comparesRequests {
 		return nil // A plain lock needs only the key.

@@ -126,6 +126,7 @@ func (c *claim) outcome(ctx context.Context, copied *transcript.Copy, cause erro
 		guard.Report(ctx, responseHidden, nil)
 		return c.tombstone(middleware.OutcomeUnknown)
 	case cause != nil, copied.Short(c.r.Method):
+		c.reportCutShort(ctx, copied, cause)
 		return c.tombstone(middleware.CutShort)
 	case !c.of.storable(answer):
 		return nil

@@ -82,6 +82,11 @@ func WithRequiredKey() Option {
 // or User-Agent, or if middleware.WithJoin could not share it; see also [WithPrivate]. Without
 // middleware.WithDetach, a disconnect cancels the handler of such a request. If the handler then leaves
 // no whole response, the next request runs it again.
+//
+// Add middleware.WithBufferedBody, because a request without a Content-Length is otherwise not recorded.
+// A request with an If-*, Range or Upgrade header is never recorded. The guard's observer receives a
+// warning in these cases, except for a conditional GET or HEAD, an interrupt, or a disconnect from a
+// stream or a model API.
 func WithUnkeyed(keep time.Duration) Option {
 	err := base.ErrorIf(keep < 0 || (keep > 0 && keep < time.Millisecond), "WithUnkeyed: %v: must be 0, or a millisecond or more: is the unit missing?", keep)
 	return base.Option(err, func(c *config) { c.unkeyed = keep })

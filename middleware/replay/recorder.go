@@ -249,12 +249,16 @@ func (rec *Recorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.
 		c.Repeatable = true
 	}
 	c.Immediate = rec.transactional || !e.Keyed
+	c.DetectsTakeover = c.repeatCanHarm()
 	c.Repeatable = c.Repeatable || isEvent(e)
 	c.memory.Pool = guard.ResponsePool(r.Context())
 
 	found, err := c.Take(r.Context(), c.encode(&record{work: e.Work, state: claimed}))
 	if err != nil {
 		return nil, err
+	}
+	if c.TookOver {
+		guard.Report(r.Context(), unkeyedOutcomeUnknown, nil)
 	}
 	if found == nil {
 		return c, nil

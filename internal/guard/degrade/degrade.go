@@ -35,9 +35,10 @@ type Problem struct {
 	Message string // description of the effect and the remedy
 }
 
-// incidentCauses are the causes that a correct set-up also has, during an outage or an overload.
+// incidentCauses are the causes that a correct set-up also has, during an outage, an overload or a crash.
 var incidentCauses = []string{
 	"store_unavailable", "overloaded", "stop_unchecked", "result_lost", "charge_lost", "leader_unreachable", "entries_missing",
+	"cut_short", "outcome_unknown",
 }
 
 // An incident is a warning that [lock.LogTo] does not call a configuration problem.

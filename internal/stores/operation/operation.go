@@ -55,6 +55,10 @@ type Claim struct {
 	// Immediate makes a Repeatable claim replace an earlier claim without waiting for a late result.
 	Immediate bool
 
+	// DetectsTakeover makes an Immediate claim set TookOver. A takeover then needs a second round trip.
+	DetectsTakeover bool
+
+	TookOver  bool // set by Take if it has replaced an earlier claim; see DetectsTakeover
 	Abandoned bool // set by Take if it has found a claim that will get no result
 	stored    *pending.Signal
 }
@@ -69,7 +73,12 @@ func (c *Claim) Take(ctx context.Context, data string) (*records.Record, error) 
 			return nil, fmt.Errorf("%s: %w: too many results are waiting to be stored", l.feature, lock.ErrUnavailable)
 		}
 		sent = true
-		return c.take(ctx, records.Claim{Fence: c.Fence, Data: data, Keep: c.Keep, Over: c.Immediate})
+
+		wanted := records.Claim{Fence: c.Fence, Data: data, Keep: c.Keep, Over: c.Immediate}
+		if c.Immediate && c.DetectsTakeover {
+			return c.takeInTwoSteps(ctx, wanted)
+		}
+		return c.take(ctx, wanted)
 	})
 	if err == nil || !sent {
 		return found, err
@@ -100,6 +109,25 @@ func (c *Claim) take(ctx context.Context, wanted records.Claim) (*records.Record
 		return c.Ledger.Store.Claim(ctx, c.ID, wanted)
 	}
 	return found, nil
+}
+
+// takeInTwoSteps makes one attempt at Take, and sets TookOver. It first claims without Over, because
+// a store does not report whether it has replaced a claim.
+func (c *Claim) takeInTwoSteps(ctx context.Context, wanted records.Claim) (*records.Record, error) {
+	wanted.Over = false
+	found, err := c.Ledger.Store.Claim(ctx, c.ID, wanted)
+	if err != nil {
+		return nil, err
+	}
+	isEarlierClaim := found != nil && found.Fence != 0 && found.Fence < c.Fence
+	if !isEarlierClaim {
+		return found, nil
+	}
+
+	wanted.Over = true
+	found, err = c.take(ctx, wanted)
+	c.TookOver = err == nil && found == nil
+	return found, err
 }
 
 // A Result is the data that replaces a claim. If CopyID is set, CopyData is stored under it too.

@@ -1,0 +1,66 @@
+package replay
+
+// A request with an Idempotency-Key that leaves no response gets a tombstone, which rejects its retries.
+// Without that header, a duplicate runs the handler again, so the Recorder reports the cause.
+
+import (
+	"context"
+	"errors"
+
+	"github.com/reqlock/reqlock/internal/guard"
+	"github.com/reqlock/reqlock/internal/guard/degrade"
+	"github.com/reqlock/reqlock/internal/modelapi"
+	"github.com/reqlock/reqlock/internal/response/detach"
+	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/internal/response/transcript"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+var (
+	unkeyedDisconnected = degrade.Problem{
+		Feature: degrade.Replay, Cause: "disconnected",
+		Message: "a disconnect stopped the handler of a request without an Idempotency-Key, so a duplicate runs it again: " +
+			"add or raise middleware.WithDetach, or send that header",
+	}
+	unkeyedCutShort = degrade.Problem{
+		Feature: degrade.Replay, Cause: "cut_short",
+		Message: "the handler of a request without an Idempotency-Key was stopped, panicked or left a partial response, " +
+			"so a duplicate runs it again: send that header, or fix the timeout or the failure",
+	}
+	unkeyedOutcomeUnknown = degrade.Problem{
+		Feature: degrade.Replay, Cause: "outcome_unknown",
+		Message: "a request without an Idempotency-Key left no result, as after a crash or an outage, " +
+			"so its duplicate runs the handler again: send that header",
+	}
+)
+
+// repeatCanHarm reports whether a duplicate can repeat a change if the claim leaves no record. In a
+// transactional handler, a missing record proves that nothing was committed.
+func (c *claim) repeatCanHarm() bool {
+	return !c.entry.Keyed && !isRead(c.r.Method) && !c.of.transactional
+}
+
+// reportCutShort reports a handler that has left no whole response, if its duplicate can do harm.
+// cause is the argument of End.
+func (c *claim) reportCutShort(ctx context.Context, copied *transcript.Copy, cause error) {
+	if !c.repeatCanHarm() {
+		return
+	}
+
+	// A handler can react to a cancellation with a panic, so cause does not always show the cancellation.
+	cancelled := context.Cause(c.r.Context())
+	clientLeft := copied.Failed || detach.IsDisconnect(cancelled) || errors.Is(cancelled, detach.ErrExpired)
+
+	// A Stop is no fault, and many chats stop their model with a disconnect.
+	isModelAnswer := modelapi.IsModelAPI(c.r) || respwriter.DeclaresStream(copied.Header)
+	stoppedOnPurpose := errors.Is(cancelled, lock.ErrInterrupted) || (clientLeft && isModelAnswer)
+	if stoppedOnPurpose {
+		return
+	}
+
+	if clientLeft {
+		guard.Report(ctx, unkeyedDisconnected, nil)
+	} else {
+		guard.Report(ctx, unkeyedCutShort, cause)
+	}
+}
