@@ -111,7 +111,7 @@ func ExampleWithFingerprint() {
 	}
 
 	key := keyfuncs.Join(keyfuncs.Const("report"), account)
-	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithFingerprint(fingerprint))
+	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithFingerprint(fingerprint), middleware.WithBufferedBody())
 	report := guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		name, _ := account(r)
 		fmt.Fprintf(w, "the report of %s", name)

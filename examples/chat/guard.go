@@ -27,7 +27,7 @@ func newRouter(locks lock.Locker, s *service, pageHint string, limits ...middlew
 	// The prefix keeps chat 7 apart from other kinds of key, such as order 7.
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
 	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat},
-		append(limits, middleware.WithMaxHold(maxAnswer))...)
+		append(limits, middleware.WithBufferedBody(), middleware.WithMaxHold(maxAnswer))...)
 	if err != nil {
 		return nil, err
 	}

@@ -56,7 +56,7 @@ func everythingOn(mux *http.ServeMux, locks *redislock.Locker, chat http.Handler
 		return err
 	}
 	guard, err := preset.Chat(locks, preset.ChatConfig{User: userKey, Session: keyfuncs.Const("chat")},
-		middleware.WithWait(userTimeout), middleware.WithReplay(recorder))
+		middleware.WithWait(userTimeout), middleware.WithReplay(recorder), middleware.WithBufferedBody())
 	if err != nil {
 		return err
 	}

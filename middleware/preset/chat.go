@@ -44,6 +44,9 @@ type ChatConfig struct {
 //	middleware.WithMaxHold(time.Hour)
 //	middleware.WithOutageWait(5 * time.Second)
 //
+// Pass [middleware.WithBufferedBody] in opts. Otherwise a request without a Content-Length and
+// without an Idempotency-Key shares no answer.
+//
 // Only redislock.New shares a running answer between pods. With any other Locker except memlock,
 // Chat warns once. To accept that limit without a warning, pass your own WithJoin.
 func Chat(l lock.Locker, c ChatConfig, opts ...middleware.Option) (*middleware.Guard, error) {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
 )
@@ -18,7 +19,7 @@ func ExampleChat() {
 	locks := memlock.New()        // in production: redislock.New, which shares a running answer between processes
 	user := keyfuncs.Const("ann") // in production: the authenticated user
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
-	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat})
+	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat}, middleware.WithBufferedBody())
 	if err != nil {
 		log.Fatal(err)
 	}

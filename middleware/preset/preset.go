@@ -1,7 +1,7 @@
 // Package preset builds complete guards for common jobs. Each preset takes its stores from the
 // Locker, so the same code runs on Redis in production and on memlock in tests:
 //
-//	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: session})
+//	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: session}, middleware.WithBufferedBody())
 //
 // Pass the Guard to httplock.Wrap or ginlock.Wrap. Further options add a quota or metrics, or
 // replace an option of the preset. The error of a preset lists all problems of its arguments.

@@ -34,6 +34,7 @@ func promptRoute(router *gin.Engine, locks lock.Locker, authenticate, answer gin
 	guarded := ginlock.New(locks, keyfuncs.Join(keyfuncs.Const("prompt"), user),
 		middleware.WithReplay(recorder),
 		middleware.WithCaller(user),
+		middleware.WithBufferedBody(),
 		middleware.WithWait(2*time.Minute),   // longer than an answer
 		middleware.WithDetach(2*time.Minute)) // A double click drops the first request.
 	router.POST("/ask", authenticate, guarded, answer)

@@ -27,7 +27,7 @@ func docsJoin(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) ht
 	if err != nil {
 		return nil, err
 	}
-	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user))
+	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user), middleware.WithBufferedBody())
 	return guarded, nil
 }
 

@@ -19,7 +19,7 @@ func chatWithSlots(locks lock.Locker, user, session keyfuncs.Func) (*middleware.
 		return nil, err
 	}
 	return preset.Chat(locks, preset.ChatConfig{User: user, Session: session},
-		middleware.WithSlots(pool, user))
+		middleware.WithSlots(pool, user), middleware.WithBufferedBody())
 }
 
 func TestSlotsSetUp(t *testing.T) {

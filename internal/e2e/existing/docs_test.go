@@ -153,7 +153,8 @@ func addUnkeyed(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, 
 	if err != nil {
 		return err
 	}
-	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithMaxHold(time.Minute))
+	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user),
+		middleware.WithBufferedBody(), middleware.WithMaxHold(time.Minute))
 	router.POST("/withdrawals", ignoreDisconnect, guarded, withdraw)
 	return nil
 }
@@ -183,7 +184,7 @@ func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer g
 		return err
 	}
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat")) // Wrap a number in Int, and a UUID in UUID.
-	guarded := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user))
+	guarded := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user), middleware.WithBufferedBody())
 	router.POST("/chats/:chat/messages", guarded, answer)
 	return nil
 }
@@ -241,7 +242,7 @@ func addConnectService(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func,
 	mux.Handle(procedure, httplock.New(locks, key, middleware.WithDeny(deny))(service))
 }
 
-func envelopeGuard(locks lock.Locker, key keyfuncs.Func) (gin.HandlerFunc, error) {
+func envelopeGuard(locks lock.Locker, key, user keyfuncs.Func) (gin.HandlerFunc, error) {
 	recorder, err := replay.For(locks, 24*time.Hour, replay.WithStorable(func(r replay.Response) bool {
 		var body struct{ Code string }
 		_ = json.Unmarshal(r.Body, &body) // An unreadable response is recorded.
@@ -255,7 +256,7 @@ func envelopeGuard(locks lock.Locker, key keyfuncs.Func) (gin.HandlerFunc, error
 		w.WriteHeader(http.StatusOK) // An ordinary API writes d.Status.
 		_ = json.NewEncoder(w).Encode(map[string]any{"code": d.Reason, "message": d.Detail})
 	}
-	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithDeny(deny))
+	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithDeny(deny))
 	return guarded, nil
 }
 
@@ -275,7 +276,7 @@ func addGateway(mux *http.ServeMux, upstream *url.URL, providerKey string, authe
 			return nil
 		},
 	}
-	guarded := httplock.New(lock.Open, user, middleware.WithQuota(budget), middleware.WithJoin(join.New(nil)))
+	guarded := httplock.New(lock.Open, user, middleware.WithQuota(budget), middleware.WithJoin(join.New(nil)), middleware.WithBufferedBody())
 	// The budget cannot count batches or fine-tuning.
 	mux.Handle("POST /v1/chat/completions", authenticate(guarded(proxy)))
 }

@@ -114,6 +114,11 @@ func TestDoubleClickWithoutAKeyDebitsOnce(t *testing.T) {
 	}
 	clicks.Wait()
 	assert.Equal(t, "debit 2", post(0, "/withdrawals", sitetest.Body("6")).Text)
+
+	withoutLength := func(r *http.Request) { r.ContentLength = -1 } // as .NET's PostAsJsonAsync sends it
+	for pod := range 2 {
+		assert.Equal(t, "debit 3", post(pod, "/withdrawals", sitetest.Body("7"), withoutLength).Text)
+	}
 }
 
 // The client gives up after the debit and before the response, and then repeats its request.
@@ -197,7 +202,7 @@ func TestSenderThatNeverWaitsNeedsIgnoreDisconnect(t *testing.T) {
 func TestErrorWithStatus200IsNotReplayed(t *testing.T) {
 	var runs atomic.Int32
 	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
-		guard, err := envelopeGuard(locks, user)
+		guard, err := envelopeGuard(locks, user, user)
 		router.POST("/", guard, func(c *gin.Context) {
 			c.JSON(http.StatusOK, gin.H{"code": []string{"try_again", "ok", "paid_twice"}[runs.Add(1)-1]})
 		})
