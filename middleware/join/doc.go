@@ -2,7 +2,7 @@
 //
 //	sharer, err := join.For(locks)
 //	…
-//	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user))
+//	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user), middleware.WithBufferedBody())
 //
 // For a chat, preset.Chat creates the Sharer together with the rest of the guard.
 //

@@ -25,7 +25,7 @@ func ExampleFor() {
 
 	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
 	key := keyfuncs.Join(keyfuncs.Const("user"), user)
-	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user))
+	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user), middleware.WithBufferedBody())
 
 	finish := make(chan struct{})
 	server := httptest.NewServer(guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

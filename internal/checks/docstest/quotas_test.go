@@ -35,7 +35,7 @@ func quotaSetup(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) 
 	if err != nil {
 		log.Fatal(err)
 	}
-	guarded := httplock.New(locks, key, middleware.WithQuota(budget))
+	guarded := httplock.New(locks, key, middleware.WithQuota(budget), middleware.WithMaxHold(10*time.Minute))
 	client := &http.Client{Transport: quota.Transport(nil)} // for your model's SDK
 	return guarded, client
 }

@@ -27,7 +27,8 @@ func docsJoin(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) ht
 	if err != nil {
 		return nil, err
 	}
-	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user), middleware.WithBufferedBody())
+	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user),
+		middleware.WithBufferedBody(), middleware.WithMaxHold(10*time.Minute))
 	return guarded, nil
 }
 

@@ -184,7 +184,8 @@ func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer g
 		return err
 	}
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat")) // Wrap a number in Int, and a UUID in UUID.
-	guarded := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user), middleware.WithBufferedBody())
+	guarded := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user),
+		middleware.WithBufferedBody(), middleware.WithMaxHold(10*time.Minute))
 	router.POST("/chats/:chat/messages", guarded, answer)
 	return nil
 }
