@@ -159,3 +159,18 @@ func TestResumeAfterASilenceFreesTheKeyOfAnOuterGuard(t *testing.T) {
 		assert.Equal(t, http.StatusOK, sendMessage(chat, "next").Code)
 	})
 }
+
+func TestSilentFollowerDelaysAResumeOnlyBriefly(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		guard, chat := newLongChat(t, memlock.New(), middleware.WithJoin(join.New(nil, join.WithKept(256<<10))))
+		sendFromPhone(t, chat, time.Hour, 1e6)
+		time.Sleep(time.Millisecond)
+		sendFromPhone(t, chat, time.Hour, 1e6)
+		time.Sleep(time.Minute)
+
+		// The model needs about nine more seconds, and the follower gets one.
+		start := time.Now()
+		assertWholeAnswer(t, resumeAnswer(guard))
+		assert.Less(t, time.Since(start), 12*time.Second)
+	})
+}

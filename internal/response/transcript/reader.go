@@ -240,7 +240,9 @@ func (t *Transcript) await(offset int64) {
 		p.left = maxPatience
 		p.size = size + t.limit.Bytes
 	}
-	p.left += t.stall.takeGained()
+	if t.paced() { // After StopPacing, the extra time would only delay a resumed client.
+		p.left += t.stall.takeGained()
+	}
 
 	p.target = offset
 	p.slow = 0
