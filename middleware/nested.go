@@ -165,8 +165,9 @@ func (s *scope) answeredByInner() bool { return s.has(innerAnswered) && !s.has(i
 // A denialNote lets an inner guard report that a recorded response is its denial. The status does
 // not show that, because a DenyFunc can write any status.
 type denialNote struct {
-	header http.Header // header of the handler's writer, which identifies the response
-	denied atomic.Pointer[error]
+	header      http.Header // header of the handler's writer, which identifies the response
+	denied      atomic.Pointer[error]
+	interrupted atomic.Bool // whether the reason of that denial is Interrupted
 }
 
 type denialNoteKey struct{}
@@ -203,7 +204,13 @@ func (req *request) noteDenial(out outcome) {
 	}
 	if cause != nil {
 		outer.denied.Store(&cause)
+		outer.interrupted.Store(out.deniedAs(Interrupted) || req.innerWasInterrupted())
 	}
+}
+
+// innerWasInterrupted reports whether an inner guard has denied or aborted the response after an interrupt.
+func (req *request) innerWasInterrupted() bool {
+	return req.scope.has(innerInterrupted) || (req.inner != nil && req.inner.interrupted.Load())
 }
 
 // mayJoin reports whether g can share responses. It cannot inside a shared response.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/base/lag"
+	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/guard/degrade"
 	"github.com/reqlock/reqlock/internal/guard/outage"
 	"github.com/reqlock/reqlock/internal/response/detach"
@@ -305,7 +306,15 @@ func (req *request) storeRecord(out *outcome) {
 	if !req.wholeDespiteCause {
 		cause = cmp.Or(req.cause, cause)
 	}
-	unsent := req.claim.End(context.WithoutCancel(req.ctx), req.orInnerAbort(cause))
+
+	ctx := context.WithoutCancel(req.ctx)
+	if req.innerWasInterrupted() {
+		env := guard.From(ctx)
+		env.InnerInterrupted = true
+		ctx = &guard.Context{Context: ctx, Env: env}
+	}
+
+	unsent := req.claim.End(ctx, req.orInnerAbort(cause))
 	if unsent {
 		out.mustAbort = true
 	}

@@ -41,6 +41,9 @@ type Env struct {
 	// LookUpOnly is true if the guard needs only the result of a Recorder's Replay. Package replay
 	// then returns nil for a recorded response, without decompressing or writing it.
 	LookUpOnly bool
+
+	// InnerInterrupted is true in Claim.End if an interrupt has stopped the handler of an inner guard.
+	InnerInterrupted bool
 }
 
 // A Context carries an Env. It needs one allocation less than context.WithValue, and none if it is

@@ -53,7 +53,8 @@ func (c *claim) reportCutShort(ctx context.Context, copied *transcript.Copy, cau
 
 	// A Stop is no fault, and many chats stop their model with a disconnect.
 	isModelAnswer := modelapi.IsModelAPI(c.r) || respwriter.DeclaresStream(copied.Header)
-	stoppedOnPurpose := errors.Is(cancelled, lock.ErrInterrupted) || (clientLeft && isModelAnswer)
+	interrupted := errors.Is(cancelled, lock.ErrInterrupted) || guard.From(ctx).InnerInterrupted
+	stoppedOnPurpose := interrupted || (clientLeft && isModelAnswer)
 	if stoppedOnPurpose {
 		return
 	}

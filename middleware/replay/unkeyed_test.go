@@ -141,6 +141,40 @@ func TestUnkeyedHandlerWithoutAWholeResponseIsReported(t *testing.T) {
 	}
 }
 
+func TestInterruptOfAnInnerGuardIsNotReported(t *testing.T) {
+	for name, tt := range map[string]struct {
+		cause    error
+		writes   bool
+		problems string
+	}{
+		"interrupt":               {lock.ErrInterrupted, false, ""},
+		"interrupt after a write": {lock.ErrInterrupted, true, ""},
+		"lost lease":              {lock.ErrExpired, false, "replay/cut_short"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var seen guardtest.Events
+			outer := httplock.New(memlock.New(), keyfuncs.Path,
+				middleware.WithReplay(replay.New(nil, time.Minute, unkeyed...)), middleware.WithObserver(seen.Observe))
+			middle := httplock.New(memlock.New(), keyfuncs.Path)
+			inner := httplock.New(guardtest.NewLosable(), keyfuncs.Path, middleware.WithObserver(seen.Observe))
+			route := outer(middle(inner(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if tt.writes {
+					_, _ = io.WriteString(w, "half")
+				}
+				guardtest.Lose(r.Context(), tt.cause)
+			}))))
+
+			srv := httptest.NewServer(route)
+			resp, err := srv.Client().Post(srv.URL, "text/plain", nil)
+			require.NoError(t, err)
+			require.NoError(t, resp.Body.Close())
+			srv.Close() // waits for the guards
+
+			assert.Equal(t, tt.problems, seen.Problems())
+		})
+	}
+}
+
 // A pod that has died looks like this one, which has lost its key and has not ended its claim.
 func TestUnkeyedDuplicateOfAnAttemptWithoutAResultIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
