@@ -148,7 +148,6 @@ func guardOptions(locks lock.Locker, c config, observe lock.Observer) ([]middlew
 		middleware.WithObserver(observe),
 		middleware.WithOutageWait(c.outageWait),
 		middleware.WithJoin(sharer),
-		middleware.WithBufferedBody(),
 		middleware.WithDeny(func(w http.ResponseWriter, r *http.Request, d middleware.Denial) {
 			logReason(r, d.Reason)
 			if c.policy == policyReject && d.Reason == middleware.Busy {
