@@ -200,6 +200,19 @@ func TestOpenConnectionsServeWhileDialsFailLocally(t *testing.T) {
 	}
 }
 
+// The name of a container can disappear together with its server.
+func TestDNSErrorWithoutAnOpenConnectionIsRejectedAtOnce(t *testing.T) {
+	onRedisLockers(t, func(t *testing.T, p *paymentsPod) {
+		p.startWarm(middleware.WithOutageWait(0))
+		p.name.Fail()
+		p.first.Cut()
+
+		start := time.Now()
+		require.Equal(t, http.StatusServiceUnavailable, p.pay(p.newOrder(), respondOK))
+		assert.Less(t, time.Since(start), 50*time.Millisecond)
+	})
+}
+
 // beforeClaim is a hook that runs before each script for a record. The first such script is a claim.
 type beforeClaim func()
 

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
@@ -34,9 +36,10 @@ const (
 // AutoPipeline of go-redis gives that guarantee.
 type batcher struct {
 	server *Server
-	client redisconn.Sender
-	limit  int // maximum number of concurrent round trips
-	size   int // maximum number of calls per round trip
+	pool   *redis.Client    // nil if the calls are patient
+	client redisconn.Sender // pool with the application's hooks
+	limit  int              // maximum number of concurrent round trips
+	size   int              // maximum number of calls per round trip
 
 	// laggingSize, if larger, replaces size while the process lags. The process then makes few round
 	// trips, and small batches would let the queue grow although the server is idle.

@@ -281,9 +281,9 @@ func (p *prober) send() error {
 // request, because a timeout discards all idle connections, and no dial could replace them.
 func (p *prober) sendOnIdleConnection(c *Call) {
 	srv := p.server
-	for _, client := range srv.lenders {
-		if client.PoolStats().IdleConns > 0 {
-			srv.execWithin(srv.Endpoint.WithHooks(client), srv.env.Timeouts.Call, []*Call{c})
+	for _, b := range srv.batchers {
+		if b != nil && !b.patient && b.pool.PoolStats().IdleConns > 0 {
+			srv.execWithin(b.client, srv.env.Timeouts.Call, []*Call{c})
 			return
 		}
 	}

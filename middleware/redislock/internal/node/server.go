@@ -67,7 +67,6 @@ type Server struct {
 	cluster      Cluster          // nil outside a Cluster
 	holderClient *redis.Client    // releases, renewals and clean-up, which acquires must not starve
 	holder       redisconn.Sender // holderClient with the application's hooks
-	lenders      []*redis.Client  // the pools from which a probe can borrow a connection
 	batchers     [numOps]*batcher
 	restarts     restartDetector
 	cleaner      cleaner
@@ -88,25 +87,23 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	acquireClient := e.NewClient(limit+2, srv.checkOnConnect) // plus interrupts and INFO
 	srv.holderClient = e.NewClient(limit + RenewalConns + 1)  // plus clean-up
 	srv.holder = e.WithHooks(srv.holderClient)
-	srv.lenders = []*redis.Client{srv.holderClient}
 
 	runningStreams := redisconn.Retention{Count: 1, UsedWithin: streamRetention}
 	srv.StreamReader = e.Retain(e.NewClient(maxStreamReaders), runningStreams)
 	srv.StreamWriter = e.Retain(e.NewClient(limit), runningStreams)
 	srv.Inspection = e.Retain(e.NewClient(inspectionConns), redisconn.Retention{Count: 0})
 
-	addBatcher := func(client redisconn.Sender, limit, size int, ops ...Op) {
-		b := &batcher{server: srv, client: client, limit: limit, size: size}
+	addBatcher := func(pool *redis.Client, limit, size int, ops ...Op) {
+		b := &batcher{server: srv, pool: pool, client: e.WithHooks(pool), limit: limit, size: size}
 		for _, op := range ops {
 			srv.batchers[op] = b
 		}
 	}
-	acquire := e.WithHooks(acquireClient)
-	record := srv.newStorePool(2 * limit)
-	quota := srv.newStorePool(2 * limit)
-	addBatcher(acquire, limit, wire.MaxBatch, OpAcquire)
-	addBatcher(acquire, 1, wire.MaxBatch, OpInterrupt)
-	addBatcher(srv.holder, limit, wire.MaxBatch, OpRelease)
+	record := e.NewClient(2 * limit)
+	quota := e.NewClient(2 * limit)
+	addBatcher(acquireClient, limit, wire.MaxBatch, OpAcquire)
+	addBatcher(acquireClient, 1, wire.MaxBatch, OpInterrupt)
+	addBatcher(srv.holderClient, limit, wire.MaxBatch, OpRelease)
 	addBatcher(record, limit, maxRecordBatch, OpGetRecord)
 	addBatcher(record, limit, maxRecordBatch, OpPutRecord, OpDropRecord)
 	addBatcher(quota, limit, maxQuotaBatch, OpReserve, OpCheckQuota)
@@ -114,12 +111,12 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 
 	// The periodic calls of all streams arrive at once, so calls that delay a request have their own queues.
 	logOps := []Op{OpAwaitedWrite, OpPeriodicWrite, OpAwaitedCheck, OpPeriodicCheck, OpReadLog}
-	logs := srv.newStorePool(len(logOps) * logConns)
+	logs := e.NewClient(len(logOps) * logConns)
 	for _, op := range logOps {
 		addBatcher(logs, logConns, maxLogBatch, op)
 		srv.batchers[op].laggingSize = maxLaggingLogBatch
 	}
-	addBatcher(srv.newStorePool(slotConns), slotConns, maxSlotBatch, OpSyncSlots)
+	addBatcher(e.NewClient(slotConns), slotConns, maxSlotBatch, OpSyncSlots)
 
 	srv.patient = newPatientPool(env, e)
 	srv.batchers[opPatient] = &batcher{server: srv, limit: RenewalConns, size: maxPatientBatch, patient: true}
@@ -133,14 +130,6 @@ func NewServer(env *Env, name string, e *redisconn.Endpoint, cluster Cluster) *S
 	subscriber := e.NewClient(1, srv.checkOnConnect) // a client's only connection is never closed as spare
 	srv.Inbox = inbox.New(&env.Inboxes, srv, acquireClient, subscriber)
 	return srv
-}
-
-// newStorePool returns a pool for one of the stores. It lends its connections to probes, because
-// redsynclock uses only the stores, and the holders' idle connection can have expired.
-func (srv *Server) newStorePool(size int) redisconn.Sender {
-	client := srv.Endpoint.NewClient(size)
-	srv.lenders = append(srv.lenders, client)
-	return srv.Endpoint.WithHooks(client)
 }
 
 // Start opens connections ahead of the first request, whose lease may be too short
