@@ -111,6 +111,28 @@ func TestFailureReplacesConnectionsInUse(t *testing.T) {
 	require.Equal(t, readConns, count(t, admin, blockedNewSessions))
 }
 
+// A restart also ends the connections that have logged in while a statement was running.
+func TestRetryAvoidsConnectionsThatAreNewerThanTheFailedStatement(t *testing.T) {
+	t.Parallel()
+
+	url := pgtest.Database(t)
+	admin := migrated(t, url)
+	l := open(t, pgtest.Pool(t, url+"&application_name=pod"))
+	lease, err := l.Acquire(t.Context(), "key", lock.Options{})
+	require.NoError(t, err)
+
+	tx := beginWith(t, admin, "SELECT FROM reqlock_locks FOR UPDATE")
+	released := make(chan error, 1)
+	go func() { released <- lease.Release(t.Context()) }()
+	awaitBlocked(t, admin, 1)
+	_, err = l.Interrupt(t.Context(), "other") // opens another connection
+	require.NoError(t, err)
+
+	execSQL(t, admin, "SELECT pg_terminate_backend(pid) FROM "+sessions+" AND application_name = 'pod' ORDER BY wait_event_type = 'Lock'")
+	require.NoError(t, tx.Rollback(t.Context()))
+	require.NoError(t, <-released)
+}
+
 func TestCloseWaitsForBeforeCloseOfReplacedConnections(t *testing.T) {
 	t.Parallel()
 
