@@ -200,6 +200,10 @@ func startPaymentPods(t *testing.T, lockers map[string]lock.Locker) *paymentPods
 		p.routers[name] = mux
 	}
 
+	// A first connection can take seconds on a busy machine, and that time would count towards a lease.
+	p.send(&p.requests, "first", p.assertCreated)
+	p.requests.Wait()
+
 	p.send(&p.requests, "long", p.assertCreated)
 	for range cap(running) {
 		select {
