@@ -3,6 +3,7 @@ package transcript_test
 import (
 	"io"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -21,18 +22,18 @@ const (
 	kib        = 1 << 10
 )
 
-// writeInBackground writes size bytes and completes tr. The result points to the number of bytes
-// whose Write has returned.
-func writeInBackground(tr *transcript.Transcript, size int) (written *int) {
-	written = new(int)
+// writeInBackground writes size bytes and completes tr. The result counts the bytes whose Write has
+// returned.
+func writeInBackground(tr *transcript.Transcript, size int) (written func() int) {
+	var total atomic.Int64
 	go func() {
-		for *written < size {
+		for range size / kib {
 			n, _ := tr.Write(make([]byte, kib))
-			*written += n
+			total.Add(int64(n))
 		}
 		tr.Complete(nil)
 	}()
-	return written
+	return func() int { return int(total.Load()) }
 }
 
 func sleepAndWait(d time.Duration) {
@@ -52,10 +53,10 @@ func TestWriterWritesAheadUpToTheLimitAndDropsNoReader(t *testing.T) {
 		start, _, err := ahead.Next(t.Context())
 		require.NoError(t, err)
 		sleepAndWait(stallLimit - time.Nanosecond)
-		assert.Equal(t, len(start)+64*kib, *written)
+		assert.Equal(t, len(start)+64*kib, written())
 
 		sleepAndWait(time.Hour)
-		assert.InDelta(t, keep, *written, 2*kib)
+		assert.InDelta(t, keep, written(), 2*kib)
 
 		rest := make(chan copied)
 		go func() { rest <- read(t.Context(), ahead) }()
@@ -123,7 +124,7 @@ func TestSlowReaderStillSetsThePace(t *testing.T) {
 
 		for received := 0; received < plenty/2; {
 			sleepAndWait(stallLimit - time.Second)
-			assert.LessOrEqual(t, *written, received+64*kib)
+			assert.LessOrEqual(t, written(), received+64*kib)
 
 			p, _, err := slow.Next(t.Context())
 			require.NoError(t, err)
@@ -145,7 +146,7 @@ func TestWriterThatRenewsItsDeadlineDoesNotWriteAhead(t *testing.T) {
 				tr.SetWriteDeadline(time.Now().Add(time.Hour))
 			}
 			sleepAndWait(stallLimit)
-			assert.Equal(t, want, *written, "%d deadlines", deadlines)
+			assert.Equal(t, want, written(), "%d deadlines", deadlines)
 		})
 	}
 }
