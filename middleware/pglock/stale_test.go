@@ -15,10 +15,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/stores"
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/pglock"
+	"github.com/reqlock/reqlock/middleware/records"
 )
 
 // These tests check which connections are replaced after another connection has failed.
@@ -223,4 +226,83 @@ func TestSilentRenewalKeepsSharedConnectionsThatReply(t *testing.T) {
 	})
 
 	awaitRenewal(t, admin)
+}
+
+func recordsOf(t *testing.T, l *pglock.Locker) records.Store {
+	t.Helper()
+	set, err := stores.Open(l)
+	require.NoError(t, err)
+	return set.Records
+}
+
+// A request reads its record before it takes its lock. While the first host is silent, it would
+// otherwise wait for two slow logins, one after the other.
+func TestLocksReconnectWhileTheRecordsDo(t *testing.T) {
+	t.Parallel()
+	const (
+		lockConns, storeConns = 2, 2
+		sweepTimeout          = 5 * time.Second // after this time, a sweep notices the silence too
+	)
+
+	url := pgtest.Database(t)
+	migrated(t, url)
+	viaProxy, proxy := proxied(t, url)
+
+	// The first two logins wait for each other, so the Locker opens both connections. Later logins hang.
+	var started, finished atomic.Int64
+	var firstLogins sync.WaitGroup
+	firstLogins.Add(lockConns)
+	pool := pgtest.Pool(t, viaProxy.Config().ConnString(), func(c *pgxpool.Config) {
+		c.BeforeConnect = func(context.Context, *pgx.ConnConfig) error {
+			if started.Add(1) > lockConns {
+				<-t.Context().Done()
+				return t.Context().Err()
+			}
+			firstLogins.Done()
+			firstLogins.Wait()
+			return nil
+		}
+		c.AfterConnect = func(context.Context, *pgx.Conn) error {
+			finished.Add(1)
+			return nil
+		}
+	})
+	l := open(t, pool, defaultTimeout, pglock.WithStoreConns(storeConns))
+
+	var calls sync.WaitGroup
+	calls.Go(func() { _, _ = l.Inspect(t.Context(), lock.Query{}) })
+	calls.Go(func() { _, _ = l.Interrupt(t.Context(), "other") })
+	calls.Wait()
+	require.Eventually(t, func() bool { return finished.Load() == lockConns }, patience, time.Millisecond)
+
+	proxy.BlackHole(true)
+	watch := testkit.StartStopwatch()
+	_, err := recordsOf(t, l).Get(t.Context(), testRecord)
+	require.ErrorIs(t, err, lock.ErrUnavailable)
+
+	locksReconnect := func() bool { return started.Load() > lockConns+storeConns }
+	require.Eventually(t, locksReconnect, patience, time.Millisecond)
+	require.Less(t, watch.Stop(), sweepTimeout)
+}
+
+func TestTimeoutOfRecordsKeepsWorkingConnectionsOfLocks(t *testing.T) {
+	t.Parallel()
+
+	url := pgtest.Database(t)
+	admin := migrated(t, url)
+	var refuse atomic.Bool
+	pool := pgtest.Pool(t, url, func(c *pgxpool.Config) {
+		c.BeforeConnect = func(context.Context, *pgx.ConnConfig) error {
+			return base.ErrorIf(refuse.Load(), "too many connections")
+		}
+	})
+	l := open(t, pool, pglock.WithTimeout(4*time.Second))
+	require.NoError(t, hold(t, l, "key").Release(t.Context()))
+
+	beginWith(t, admin, "LOCK TABLE reqlock_records")
+	_, err := recordsOf(t, l).Get(t.Context(), testRecord)
+	require.ErrorIs(t, err, lock.ErrUnavailable)
+
+	refuse.Store(true)
+	require.NoError(t, hold(t, l, "key").Release(t.Context()))
 }

@@ -71,12 +71,18 @@ func NewStore(pool *pgxpool.Pool, opts ...Option) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
+	return newStore(pool, c, nil)
+}
 
+// newStore returns a Store that signals its timeouts on timedOut, which can be nil.
+func newStore(pool *pgxpool.Pool, c config, timedOut chan<- struct{}) (*Store, error) {
 	w := newWorkers()
 	db, err := newDatabase(w.lifetime, pool, int32(c.storeConns), c)
 	if err != nil {
 		return nil, err
 	}
+	db.timedOut = timedOut
+
 	schema := newSchemaName(db, c)
 	s := &Store{
 		pendingWrites: new(pendingWrites),
