@@ -160,17 +160,27 @@ func TestResumeAfterASilenceFreesTheKeyOfAnOuterGuard(t *testing.T) {
 	})
 }
 
-func TestSilentFollowerDelaysAResumeOnlyBriefly(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		guard, chat := newLongChat(t, memlock.New(), middleware.WithJoin(join.New(nil, join.WithKept(256<<10))))
-		sendFromPhone(t, chat, time.Hour, 1e6)
-		time.Sleep(time.Millisecond)
-		sendFromPhone(t, chat, time.Hour, 1e6)
-		time.Sleep(time.Minute)
+// The follower gets the time that it would have had if the handler had not written ahead.
+func TestSilentFollowerHasTimeToReturnAfterAResume(t *testing.T) {
+	for name, silence := range map[string]time.Duration{"returns": 63 * time.Second, "stays silent": time.Hour} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				guard, chat := newLongChat(t, memlock.New(), middleware.WithJoin(join.New(nil, join.WithKept(256<<10))))
+				sendFromPhone(t, chat, time.Hour, 1e6)
+				time.Sleep(time.Millisecond)
+				follower := sendFromPhone(t, chat, silence, 1e6)
+				time.Sleep(time.Minute)
 
-		// The model needs about nine more seconds, and the follower gets one.
-		start := time.Now()
-		assertWholeAnswer(t, resumeAnswer(guard))
-		assert.Less(t, time.Since(start), 12*time.Second)
-	})
+				// The whole answer takes 15 seconds, and the follower gets one more.
+				start := time.Now()
+				assertWholeAnswer(t, resumeAnswer(guard))
+				assert.Less(t, time.Since(start), 16*time.Second)
+
+				if name == "returns" {
+					<-follower.done
+					assertWholeAnswer(t, follower.ResponseRecorder)
+				}
+			})
+		})
+	}
 }

@@ -22,7 +22,9 @@ func (t *Transcript) WriteAhead() {
 // awaitFastestReader releases during the wait.
 func (t *Transcript) awaitFastestReader() {
 	if !t.writerMustWait() {
-		t.stall.noteWrite()
+		if t.paced() { // After StopPacing, the writer would continue without a stall too.
+			t.stall.noteWrite()
+		}
 		return
 	}
 

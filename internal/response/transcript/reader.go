@@ -240,9 +240,7 @@ func (t *Transcript) await(offset int64) {
 		p.left = maxPatience
 		p.size = size + t.limit.Bytes
 	}
-	if t.paced() { // After StopPacing, the extra time would only delay a resumed client.
-		p.left += t.stall.takeGained()
-	}
+	p.left += t.stall.takeGained()
 
 	p.target = offset
 	p.slow = 0
