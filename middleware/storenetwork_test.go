@@ -200,6 +200,24 @@ func TestOpenConnectionsServeWhileDialsFailLocally(t *testing.T) {
 	}
 }
 
+// A timeout normally discards the idle connections, but no dial could replace them here.
+func TestStallDuringADNSErrorKeepsTheLeases(t *testing.T) {
+	for _, stall := range []time.Duration{2 * time.Second, 4 * time.Second} {
+		t.Run(stall.String(), func(t *testing.T) {
+			onRedisLockers(t, func(t *testing.T, p *paymentsPod) {
+				p.startWarm()
+				finish := p.startLongPayment()
+				defer finish()
+
+				p.name.Fail()
+				time.AfterFunc(4*time.Second, p.first.Silence)
+				time.AfterFunc(4*time.Second+stall, p.first.Resume)
+				p.payInBursts(20, 2)
+			})
+		})
+	}
+}
+
 // The name of a container can disappear together with its server.
 func TestDNSErrorWithoutAnOpenConnectionIsRejectedAtOnce(t *testing.T) {
 	onRedisLockers(t, func(t *testing.T, p *paymentsPod) {

@@ -26,6 +26,7 @@ type Connections struct {
 	lastDrop atomic.Pointer[time.Time]
 
 	silentSince atomic.Int64 // start of the latest command that met a silent connection
+	localError  atomic.Int64 // end of the latest dial if that dial has failed locally, or 0
 	resetSince  atomic.Int64 // first of the consecutive resets of new connections, or 0
 }
 
@@ -248,10 +249,26 @@ func (c *trackedConn) SyscallConn() (syscall.RawConn, error) {
 	if c.spare.Load() {
 		return nil, net.ErrClosed
 	}
-	if c.received.Load() < c.owner.silentSince.Load() {
+	if c.isSuspect() {
 		return nil, errSuspect
 	}
 	return c.socket, nil
+}
+
+// isSuspect reports whether c has received nothing since another connection went silent. If a dial
+// has failed locally since then, nothing could replace c, and the server may only have stalled.
+func (c *trackedConn) isSuspect() bool {
+	silentSince := c.owner.silentSince.Load()
+	return c.received.Load() < silentSince && c.owner.localError.Load() < silentSince
+}
+
+// noteDial records the result of a dial.
+func (cs *Connections) noteDial(err error) {
+	if IsLocalDialError(DialError{err}) {
+		cs.localError.Store(now())
+	} else {
+		cs.localError.Store(0)
+	}
 }
 
 // A hiddenSocket replaces the socket of a connection that exposes none, as with TLS.

@@ -95,6 +95,7 @@ func boundDialer(lifetime context.Context, o *redis.Options, conns *Connections,
 		if conns.sentinel && errors.Is(err, redis.ErrClosed) {
 			err = fmt.Errorf("%w: a failover client must stay open until the Locker is closed", err)
 		}
+		conns.noteDial(err)
 		if err != nil {
 			return failedConn{conns.checkDialError(err)}, nil
 		}
