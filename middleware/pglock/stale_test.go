@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -235,6 +236,13 @@ func recordsOf(t *testing.T, l *pglock.Locker) records.Store {
 	return set.Records
 }
 
+// addSecondHost lets a proxied pool also connect directly, as admin does.
+func addSecondHost(c *pgxpool.Config, admin *pgxpool.Pool) {
+	direct := admin.Config().ConnConfig
+	second := &pgconn.FallbackConfig{Host: direct.Host, Port: direct.Port}
+	c.ConnConfig.Fallbacks = append(c.ConnConfig.Fallbacks, second)
+}
+
 // A request reads its record before it takes its lock. While the first host is silent, it would
 // otherwise wait for two slow logins, one after the other.
 func TestLocksReconnectWhileTheRecordsDo(t *testing.T) {
@@ -245,7 +253,7 @@ func TestLocksReconnectWhileTheRecordsDo(t *testing.T) {
 	)
 
 	url := pgtest.Database(t)
-	migrated(t, url)
+	admin := migrated(t, url)
 	viaProxy, proxy := proxied(t, url)
 
 	// The first two logins wait for each other, so the Locker opens both connections. Later logins hang.
@@ -253,6 +261,7 @@ func TestLocksReconnectWhileTheRecordsDo(t *testing.T) {
 	var firstLogins sync.WaitGroup
 	firstLogins.Add(lockConns)
 	pool := pgtest.Pool(t, viaProxy.Config().ConnString(), func(c *pgxpool.Config) {
+		addSecondHost(c, admin)
 		c.BeforeConnect = func(context.Context, *pgx.ConnConfig) error {
 			if started.Add(1) > lockConns {
 				<-t.Context().Done()
@@ -285,24 +294,44 @@ func TestLocksReconnectWhileTheRecordsDo(t *testing.T) {
 	require.Less(t, watch.Stop(), sweepTimeout)
 }
 
+// The server can refuse new connections, or need long for a login.
 func TestTimeoutOfRecordsKeepsWorkingConnectionsOfLocks(t *testing.T) {
 	t.Parallel()
+	const timeout = 1500 * time.Millisecond // the stall must end before a sweep times out
 
-	url := pgtest.Database(t)
-	admin := migrated(t, url)
-	var refuse atomic.Bool
-	pool := pgtest.Pool(t, url, func(c *pgxpool.Config) {
-		c.BeforeConnect = func(context.Context, *pgx.ConnConfig) error {
-			return base.ErrorIf(refuse.Load(), "too many connections")
-		}
-	})
-	l := open(t, pool, pglock.WithTimeout(4*time.Second))
-	require.NoError(t, hold(t, l, "key").Release(t.Context()))
+	for _, fault := range []string{"only host stalls", "table is locked"} {
+		t.Run(fault, func(t *testing.T) {
+			t.Parallel()
 
-	beginWith(t, admin, "LOCK TABLE reqlock_records")
-	_, err := recordsOf(t, l).Get(t.Context(), testRecord)
-	require.ErrorIs(t, err, lock.ErrUnavailable)
+			url := pgtest.Database(t)
+			admin := migrated(t, url)
+			viaProxy, proxy := proxied(t, url)
+			l := open(t, pgtest.Pool(t, viaProxy.Config().ConnString()+"&application_name=pod", func(c *pgxpool.Config) {
+				if fault == "table is locked" {
+					addSecondHost(c, admin)
+				}
+			}), pglock.WithTimeout(timeout))
 
-	refuse.Store(true)
-	require.NoError(t, hold(t, l, "key").Release(t.Context()))
+			interrupt := func() {
+				_, err := l.Interrupt(t.Context(), "key")
+				require.NoError(t, err)
+			}
+			time.Sleep(time.Second) // the first sweeps would otherwise occupy the connection during the stall
+			interrupt()
+			execSQL(t, admin, "CREATE TABLE old AS SELECT pid FROM "+sessions+" AND application_name = 'pod'")
+
+			if fault == "table is locked" {
+				beginWith(t, admin, "LOCK TABLE reqlock_records")
+			} else {
+				proxy.Hold(true)
+			}
+			_, err := recordsOf(t, l).Get(t.Context(), testRecord)
+			require.ErrorIs(t, err, lock.ErrUnavailable)
+			time.Sleep(timeout * 5 / 4) // a test of the locks' connection would time out
+			proxy.Hold(false)
+
+			interrupt()
+			require.Zero(t, count(t, admin, "old WHERE pid NOT IN (SELECT pid FROM "+sessions+")"))
+		})
+	}
 }
