@@ -249,17 +249,23 @@ func (c *trackedConn) SyscallConn() (syscall.RawConn, error) {
 	if c.spare.Load() {
 		return nil, net.ErrClosed
 	}
-	if c.isSuspect() {
+	if c.mustBeReplaced() {
 		return nil, errSuspect
 	}
 	return c.socket, nil
 }
 
-// isSuspect reports whether c has received nothing since another connection went silent. If a dial
-// has failed locally since then, nothing could replace c, and the server may only have stalled.
-func (c *trackedConn) isSuspect() bool {
+// mustBeReplaced reports whether c has received nothing since another connection went silent, and
+// its [Retention] does not keep it.
+func (c *trackedConn) mustBeReplaced() bool {
 	silentSince := c.owner.silentSince.Load()
-	return c.received.Load() < silentSince && c.owner.localError.Load() < silentSince
+	if c.received.Load() >= silentSince {
+		return false
+	}
+
+	dialsFail := c.owner.localError.Load() >= silentSince
+	kept := dialsFail && c.pool.retention.Suspect
+	return !kept
 }
 
 // noteDial records the result of a dial.

@@ -116,10 +116,14 @@ func (cs *Connections) sentinelsFailed(err error) bool {
 	return cs.sentinel && errors.As(err, &joined)
 }
 
-// A Retention selects the idle connections that a client keeps when the server is full.
+// A Retention selects the idle connections that a client keeps when connections are scarce, as on a full server.
 type Retention struct {
 	Count      int           // number of most recently used connections that always stay
 	UsedWithin time.Duration // time for which any other connection stays after a reply; at least minIdle
+
+	// Suspect keeps connections that may be silent, as long as dials fail locally. That saves them in a
+	// stall. If they are really silent, the next command times out.
+	Suspect bool
 }
 
 // minIdle separates an idle connection from one that is between two reads or commands.
