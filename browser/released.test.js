@@ -173,3 +173,11 @@ test("a program for 0.16.0", async (t) => {
     assert.deepEqual([value, requests.length], [413, 1]);
   });
 });
+
+test("a program for 0.17.0", async (t) => {
+  await t.test("an Idempotency-Key that was used for another body is sent once", async (t) => {
+    const pay = async (client) => (await client.fetch(`${site}/pay`, post)).status;
+    const { value, requests } = await simulate(t, [json(422, { code: "reused" })], pay, { idempotent: true });
+    assert.deepEqual([value, requests.length], [422, 1]);
+  });
+});

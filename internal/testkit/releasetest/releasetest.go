@@ -39,6 +39,7 @@ var releases = []Release{
 	{Version: "0.14.0", Commit: "e730ab3bf4fe29e05178af10b978d334b1fb1ce3"},
 	{Version: "0.15.0", Commit: "9bca79ec005029f63e1e7bd240325519bd6308dd"},
 	{Version: "0.16.0", Commit: "2a32d8805f8a54b7c33ee18ac8a622837dd13ab7"},
+	{Version: "0.17.0", Commit: "c18a5a1e58ec57f5c5e4f5a9bbfcbb26dc569213"},
 }
 
 // Get returns the release with the given version.
