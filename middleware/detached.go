@@ -153,7 +153,7 @@ func (d *detached) WriteFailed() {
 func (d *detached) startTimer() {
 	d.timer.Start(&d.mu, func() {
 		d.cancel(detach.ErrExpired)
-		respwriter.FailWrites(d.w)
+		respwriter.UnblockWrites(d.w)
 	})
 }
 

@@ -7,7 +7,6 @@ package middleware
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"net/http"
 
@@ -17,10 +16,7 @@ import (
 
 // mayReplace reports whether a denial may replace the response, provided that no byte has left the server.
 func (req *request) mayReplace() bool {
-	// After any other cancellation, the client has left, or timeout middleware can be writing to it.
-	cause := context.Cause(req.r.Context())
-	ownsResponse := cause == nil || reasonFor(cause) != ""
-	if req.r.ProtoMajor != 1 || !ownsResponse || respwriter.HidesConnection(req.client) {
+	if req.r.ProtoMajor != 1 || cancelledFromOutside(req.r.Context()) || respwriter.HidesConnection(req.client) {
 		return false
 	}
 

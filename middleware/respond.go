@@ -108,6 +108,13 @@ func (req *request) reportDenial(ctx context.Context, d Denial) {
 // client is still waiting.
 func clientLeft(ctx context.Context) bool { return detach.IsDisconnect(context.Cause(ctx)) }
 
+// cancelledFromOutside reports whether anything except a guard has cancelled ctx. The client has then
+// left, or timeout middleware can be writing to it.
+func cancelledFromOutside(ctx context.Context) bool {
+	cause := context.Cause(ctx)
+	return cause != nil && reasonFor(cause) == ""
+}
+
 // deny returns the error with which a stage rejects a request. An empty detail
 // selects the default message of the reason.
 func deny(reason Reason, detail string, err error) error {

@@ -113,10 +113,10 @@ func (s *stallWatch) check() {
 		// A write can also wait for the upload, because net/http first discards the body.
 		if s.body.unread.Load() {
 			s.readsFailed = true
-			s.warnUnless(respwriter.FailReads(s.w))
+			s.warnUnless(respwriter.UnblockReads(s.w))
 		}
 		if writing {
-			s.warnUnless(respwriter.FailWrites(s.w))
+			s.warnUnless(respwriter.UnblockWrites(s.w))
 		}
 	}
 

@@ -334,7 +334,7 @@ func (r *run) accept(h transcript.Head, header http.Header) error {
 func (v *viewer) follow(w http.ResponseWriter, c middleware.Call) error {
 	defer v.leaveWithContext()()
 	v.reader.OnWriteDeadline(func(at time.Time) error {
-		_ = http.NewResponseController(w).SetWriteDeadline(at) // Not every writer has deadlines.
+		respwriter.LimitWrites(w, at)
 		return nil
 	})
 

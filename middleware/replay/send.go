@@ -13,6 +13,7 @@ import (
 	"github.com/reqlock/reqlock/internal/guard"
 	"github.com/reqlock/reqlock/internal/guard/memlimit"
 	"github.com/reqlock/reqlock/internal/response/blocks"
+	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/response/transcript"
 	"github.com/reqlock/reqlock/middleware"
 )
@@ -42,7 +43,7 @@ func (rec *response) send(w http.ResponseWriter, r *http.Request) error {
 
 // sendBody writes the recorded body, and flushes where the handler flushed.
 func (rec *response) sendBody(w http.ResponseWriter) error {
-	out := http.NewResponseController(w)
+	out := respwriter.Passthrough{ResponseWriter: w}
 	send := func(p []byte, flush bool) error {
 		if len(p) > 0 {
 			if _, err := w.Write(p); err != nil {
@@ -50,7 +51,7 @@ func (rec *response) sendBody(w http.ResponseWriter) error {
 			}
 		}
 		if flush {
-			if err := out.Flush(); !errors.Is(err, errors.ErrUnsupported) {
+			if err := out.FlushError(); !errors.Is(err, errors.ErrUnsupported) {
 				return err
 			}
 		}

@@ -23,33 +23,41 @@ var longAgo = time.Unix(1, 0)
 
 // FailWrites makes blocked and future writes to the client fail, including the write that
 // marks the end of the response. It reports whether it reached the connection. It may be
-// called while another goroutine uses w.
+// called while another goroutine uses w, and leaves a finished response alone.
 func FailWrites(w http.ResponseWriter) bool {
-	return setDeadline(w, writeDeadliner.SetWriteDeadline, longAgo)
+	return setDeadline(w, writeDeadliner.SetWriteDeadline, longAgo, serverResponse.finished)
 }
 
 // FailWritesSoon is like [FailWrites], but leaves time for the writes that are under way. net/http
 // clears the deadline before the next request on the connection.
 func FailWritesSoon(w http.ResponseWriter) bool {
-	return setDeadline(w, writeDeadliner.SetWriteDeadline, time.Now().Add(abortWait))
+	return setDeadline(w, writeDeadliner.SetWriteDeadline, time.Now().Add(abortWait), serverResponse.finished)
 }
 
-// FailReads is like [FailWrites] for reads of the request body.
-func FailReads(w http.ResponseWriter) bool {
-	return setDeadline(w, readDeadliner.SetReadDeadline, longAgo)
+// UnblockWrites is like [FailWrites] for a handler that waits for a stalled client. It also works after
+// timeout middleware has returned, as long as net/http waits for that client too.
+func UnblockWrites(w http.ResponseWriter) bool {
+	return setDeadline(w, writeDeadliner.SetWriteDeadline, longAgo, serverResponse.connectionIsReused)
+}
+
+// UnblockReads is like [UnblockWrites] for reads of the request body.
+func UnblockReads(w http.ResponseWriter) bool {
+	return setDeadline(w, readDeadliner.SetReadDeadline, longAgo, serverResponse.connectionIsReused)
+}
+
+// LimitWrites sets the write deadline as a handler would, if w supports that and the response is running.
+func LimitWrites(w http.ResponseWriter, deadline time.Time) {
+	defer func() { _ = recover() }() // as in setDeadline
+	_ = Passthrough{w}.SetWriteDeadline(deadline)
 }
 
 // HidesConnection reports whether a wrapper keeps the server's writer private.
 func HidesConnection(w http.ResponseWriter) bool { return !is[writeDeadliner](innermost(w)) }
 
-// InTimeoutHandler reports whether that wrapper belongs to [http.TimeoutHandler].
-func InTimeoutHandler(w http.ResponseWriter) bool {
-	return reflect.TypeOf(innermost(w)).String() == "*http.timeoutWriter"
-}
-
 // setDeadline calls set on the first writer in the chain of w that supports the deadline, and
-// reports whether there is such a writer.
-func setDeadline[T any](w http.ResponseWriter, set func(T, time.Time) error, deadline time.Time) (reached bool) {
+// reports whether there is such a writer. tooLate reports whether the deadline could hit the next
+// request on the connection.
+func setDeadline[T any](w http.ResponseWriter, set func(T, time.Time) error, deadline time.Time, tooLate func(serverResponse) bool) (reached bool) {
 	// The HTTP/2 writer panics after its request has ended. Timeout middleware can end a
 	// request while the handler still runs.
 	defer func() { _ = recover() }()
@@ -58,6 +66,9 @@ func setDeadline[T any](w http.ResponseWriter, set func(T, time.Time) error, dea
 		deadliner, ok := w.(T)
 		if !ok {
 			continue
+		}
+		if tooLate(findResponse(w)) {
+			return true
 		}
 		err := set(deadliner, deadline)
 		if !errors.Is(err, http.ErrNotSupported) {
@@ -81,22 +92,64 @@ func Abort(w http.ResponseWriter, r *http.Request) bool {
 	if !needsReset {
 		return reached
 	}
-	closed := reset(w)
+	closed := reset(w, r)
 	return closed || reached
 }
 
-// reset closes the connection with a TCP reset.
-func reset(w http.ResponseWriter) bool {
-	// Use the innermost writer, because gin's refuses to hijack after the body has started.
-	hijacker, ok := innermost(w).(http.Hijacker)
+// reset closes the connection with a TCP reset, and reports whether it reached the connection.
+func reset(w http.ResponseWriter, r *http.Request) (reached bool) {
+	w = innermost(w) // gin's writer refuses to hijack after the body has started.
+	hijacker, ok := w.(http.Hijacker)
 	if !ok {
 		return false
 	}
+
+	// If a hijack overlaps the end of the response, net/http gives one buffer to two later responses.
+	// The response is a second sign of net/http, because middleware can replace the whole context.
+	resp := findResponse(w)
+	if OnSecondGoroutine(r) || (resp.found() && !onServerGoroutine()) {
+		return resetWithoutHijack(w, r, resp)
+	}
+
 	conn, _, err := hijacker.Hijack()
 	if err != nil || conn == nil {
 		return errors.Is(err, http.ErrHijacked)
 	}
+	closeWithReset(conn)
+	return true
+}
 
+// resetWithoutHijack implements [reset] behind timeout middleware. w is the innermost writer.
+func resetWithoutHijack(w http.ResponseWriter, r *http.Request, resp serverResponse) (reached bool) {
+	conn := resp.conn()
+	if conn == nil {
+		return false
+	}
+	if resp.finished() || resp.hijacked() {
+		return true
+	}
+
+	if r.Context().Err() != nil && HidesConnection(w) {
+		if timedOut := probeTimeout(w); timedOut {
+			return true // The client gets the response of the middleware.
+		}
+	}
+
+	if !resp.finished() { // The probe can have waited for the middleware.
+		closeWithReset(conn)
+	}
+	return true
+}
+
+// probeTimeout reports whether the writer of timeout middleware rejects writes, because that middleware
+// has sent its own response.
+func probeTimeout(w http.ResponseWriter) (timedOut bool) {
+	w.WriteHeader(http.StatusInternalServerError) // Otherwise the write could set the status 200.
+	_, err := w.Write(nil)
+	return errors.Is(err, http.ErrHandlerTimeout)
+}
+
+func closeWithReset(conn net.Conn) {
 	if tls, ok := conn.(interface{ NetConn() net.Conn }); ok {
 		conn = tls.NetConn()
 	}
@@ -104,7 +157,6 @@ func reset(w http.ResponseWriter) bool {
 		_ = tcp.SetLinger(0)
 	}
 	_ = conn.Close()
-	return true
 }
 
 // IsConnectionError reports whether a write or a flush has failed because of the connection.

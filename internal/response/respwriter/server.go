@@ -1,0 +1,184 @@
+package respwriter
+
+// This file has all reads of the private state of net/http's response and connection, for which there
+// is no API. If a version of Go changes that state, the functions find nothing, and server_test.go fails.
+//
+// Timeout middleware runs the guard on a second goroutine, and can return to net/http at any moment.
+// The response's buffers then serve other clients, and its connection serves the next request.
+
+import (
+	"bytes"
+	"net"
+	"net/http"
+	"reflect"
+	"runtime/debug"
+	"sync/atomic"
+	"unsafe"
+)
+
+// OnSecondGoroutine reports whether net/http serves r on another goroutine than the caller's, and can
+// therefore finish the response at any moment. It reads the stack, so call it only after a failure.
+func OnSecondGoroutine(r *http.Request) bool {
+	servedByNetHTTP := r.Context().Value(http.ServerContextKey) != nil && r.ProtoMajor <= 2
+	return servedByNetHTTP && !onServerGoroutine()
+}
+
+// onServerGoroutine reports whether net/http has called its handler on the caller's goroutine.
+func onServerGoroutine() bool {
+	// Even a very deep trace includes the outermost frames.
+	frames, _, _ := bytes.Cut(debug.Stack(), []byte("\ncreated by "))
+
+	inHTTP1 := bytes.Contains(frames, []byte("net/http.(*conn).serve("))
+	inHTTP2 := bytes.Contains(frames, []byte("serverConn).runHandler("))
+	return inHTTP1 || inHTTP2
+}
+
+// InTimeoutHandler reports whether the writer of [http.TimeoutHandler] hides the server's writer.
+func InTimeoutHandler(w http.ResponseWriter) bool {
+	return reflect.TypeOf(innermost(w)).String() == "*http.timeoutWriter"
+}
+
+// A serverResponse is the writer of net/http's HTTP/1 server. The zero value stands for any other
+// writer, and its methods return false or nil.
+type serverResponse struct{ fields reflect.Value }
+
+func asResponse(v reflect.Value) serverResponse {
+	if !v.IsValid() || v.Type().String() != "*http.response" {
+		return serverResponse{}
+	}
+	return serverResponse{v.Elem()}
+}
+
+// exposedResponse returns the response behind w, unless a wrapper keeps it private.
+func exposedResponse(w http.ResponseWriter) serverResponse {
+	return asResponse(reflect.ValueOf(innermost(w)))
+}
+
+// findResponse returns the response behind w, even if a wrapper keeps it in a private field.
+func findResponse(w http.ResponseWriter) serverResponse {
+	var s search
+	return s.behind(w)
+}
+
+// A search looks for a serverResponse behind wrappers. It must not allocate, because it precedes each flush.
+type search struct {
+	stopsAtWriter bool // whether the search finds nothing behind a [Writer]
+	visited       int  // number of wrappers so far
+}
+
+func (s *search) behind(w http.ResponseWriter) serverResponse {
+	for range maxDepth {
+		if _, own := w.(*Writer); own && s.stopsAtWriter {
+			return serverResponse{}
+		}
+		inner := unwrap(w)
+		if inner == nil {
+			break
+		}
+		w = inner
+	}
+	return s.inFields(reflect.ValueOf(w))
+}
+
+// inFields searches v, and those of its fields that can lead to a wrapped writer.
+func (s *search) inFields(v reflect.Value) serverResponse {
+	if v.Kind() == reflect.Interface {
+		v = v.Elem()
+	}
+	if resp := asResponse(v); resp.found() {
+		return resp
+	}
+
+	s.visited++
+	v = reflect.Indirect(v)
+	if v.Kind() != reflect.Struct || s.visited > maxDepth {
+		return serverResponse{}
+	}
+	if own := address[Writer](v); own != nil {
+		return s.behind(own)
+	}
+
+	for i := range v.NumField() {
+		if !mayHoldWriter(v.Type().Field(i)) {
+			continue
+		}
+		if resp := s.inFields(v.Field(i)); resp.found() {
+			return resp
+		}
+	}
+	return serverResponse{}
+}
+
+// mayHoldWriter limits the search, because other fields could lead to the response of another client.
+func mayHoldWriter(f reflect.StructField) bool {
+	return f.Anonymous || f.Type == reflect.TypeFor[http.Hijacker]() || f.Type.Implements(reflect.TypeFor[http.ResponseWriter]())
+}
+
+func (resp serverResponse) found() bool { return resp.fields.IsValid() }
+
+// finished reports whether the outermost handler has returned. net/http can still be sending the response.
+func (resp serverResponse) finished() bool {
+	done := address[atomic.Bool](resp.field("handlerDone"))
+	return done != nil && done.Load()
+}
+
+// connectionIsReused reports whether net/http has sent the response, and awaits or serves the next request.
+func (resp serverResponse) connectionIsReused() bool {
+	current := address[unsafe.Pointer](resp.field("conn", "curReq", "v")) // inside an atomic.Pointer
+	return current != nil && atomic.LoadPointer(current) != resp.fields.Addr().UnsafePointer()
+}
+
+func (resp serverResponse) hijacked() bool  { return value[bool](resp.field("conn", "hijackedv")) }
+func (resp serverResponse) hasStatus() bool { return value[bool](resp.field("wroteHeader")) }
+func (resp serverResponse) conn() net.Conn  { return value[net.Conn](resp.field("conn", "rwc")) }
+
+// unsent reports whether the response is running, and net/http has sent no byte of it.
+func (resp serverResponse) unsent() bool {
+	if resp.conn() == nil || resp.finished() || resp.hijacked() {
+		return false
+	}
+	defer func() { _ = recover() }() // reflect panics if a field is missing.
+
+	// The body passes the response's buffer and then the connection's. When the first one is flushed or
+	// overflows, net/http encodes the header into the second one.
+	headerEncoded := resp.field("cw", "wroteHeader").Bool()
+	if !headerEncoded {
+		return true
+	}
+
+	bufferedSize := resp.field("conn", "bufw", "n").Int()
+	buffered := resp.field("conn", "bufw", "buf").Bytes()[:bufferedSize]
+	bodyPassed := resp.field("written").Int() - resp.field("w", "n").Int()
+
+	// A body can contain a status line too, so also compare the sizes.
+	return bytes.HasPrefix(buffered, []byte("HTTP/1.")) && bufferedSize > bodyPassed
+}
+
+// field follows a path of field names. It returns the zero Value if a field is missing.
+func (resp serverResponse) field(path ...string) reflect.Value {
+	v := resp.fields
+	for _, name := range path {
+		v = reflect.Indirect(v)
+		if v.Kind() != reflect.Struct {
+			return reflect.Value{}
+		}
+		v = v.FieldByName(name)
+	}
+	return v
+}
+
+// address returns a pointer to a private field, or nil if the field is missing or has another type.
+func address[T any](field reflect.Value) *T {
+	if !field.CanAddr() || field.Type() != reflect.TypeFor[T]() {
+		return nil
+	}
+	return (*T)(field.Addr().UnsafePointer())
+}
+
+// value is like [address], but returns the field's value or the zero value.
+func value[T any](field reflect.Value) (zero T) {
+	if p := address[T](field); p != nil {
+		return *p
+	}
+	return zero
+}

@@ -1,0 +1,232 @@
+package middleware_test
+
+import (
+	"bufio"
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/join"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/resume"
+)
+
+// These tests run the guard behind timeout middleware. internal/e2e/timeouts adds load and the real go-zero.
+
+const outerTimeout = 3 * time.Second
+
+func eachTimeoutKind(t *testing.T, test func(*testing.T, sitetest.TimeoutKind)) {
+	for _, kind := range []sitetest.TimeoutKind{sitetest.Embedding, sitetest.Unwrapping, sitetest.Private} {
+		t.Run(string(kind), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				defer time.Sleep(time.Hour) // The guard can outlive its response.
+				test(t, kind)
+			})
+		})
+	}
+}
+
+// A serverSpy counts the calls that pass timeout middleware.
+type serverSpy struct{ hijacks, flushes atomic.Int32 }
+
+func (s *serverSpy) watch(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { next.ServeHTTP(spiedWriter{w, s}, r) })
+}
+
+type spiedWriter struct {
+	http.ResponseWriter
+	spy *serverSpy
+}
+
+func (w spiedWriter) Flush() {
+	w.spy.flushes.Add(1)
+	flush(w.ResponseWriter)
+}
+
+func (w spiedWriter) Hijack() (net.Conn, *bufio.ReadWriter, error) {
+	w.spy.hijacks.Add(1)
+	return http.NewResponseController(w.ResponseWriter).Hijack()
+}
+
+func sleeps(d time.Duration) step { return func(http.ResponseWriter, *http.Request) { time.Sleep(d) } }
+
+// serveWithNext also serves the slow, unguarded route of requireNextResponse.
+func serveWithNext(t *testing.T, route http.Handler) *httptest.Server {
+	mux := http.NewServeMux()
+	mux.Handle("/", route)
+	mux.Handle("/next", steps(sleeps(time.Minute), writes("next")))
+	return serve(t, http1, mux)
+}
+
+// requireNextResponse checks that the next request on the client's connection gets its own response.
+func requireNextResponse(t *testing.T, srv *httptest.Server) {
+	t.Helper()
+	require.Equal(t, "next", mustFetch(t, srv, sitetest.Path("/next")).Text)
+}
+
+// A hijack could overlap the end of the response, and net/http would then give one buffer to two clients.
+func TestRollbackOnASecondGoroutineIsAbortedWithoutAHijack(t *testing.T) {
+	for _, proto := range []string{"HTTP/1.0", "HTTP/1.1"} {
+		var spy serverSpy
+		var seen guardtest.Events
+		route := wrap(newGuard(t, memlock.New(), middleware.WithObserver(seen.Observe)), steps(writes("paid"), aborts))
+		srv := serve(t, http1, spy.watch(sitetest.Timeout(sitetest.Private, time.Hour, route)))
+
+		received, err := io.ReadAll(sendRaw(t, srv, proto, "Connection: close\r\n\r\n"))
+		assert.Error(t, err, proto)
+		assert.Empty(t, string(received), proto)
+		assert.Zero(t, spy.hijacks.Load(), proto)
+		assert.Empty(t, seen.Problems(), proto)
+	}
+}
+
+func TestAbortKeepsTheResponseThatTimeoutMiddlewareIsSending(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		defer time.Sleep(time.Hour)
+		g := newGuard(t, memlock.New(), middleware.WithDetach(time.Minute))
+		route := sitetest.Timeout(sitetest.Private, outerTimeout, wrap(g, steps(sleeps(outerTimeout+time.Second), writes("paid"))))
+		slowAccessLog := sleeps(2 * time.Second)
+		srv := serve(t, http1, steps(route.ServeHTTP, slowAccessLog))
+
+		assert.Equal(t, sitetest.TimedOut, mustFetch(t, srv).Text)
+	})
+}
+
+func TestWriteAfterATimeoutLeavesTheNextRequestAlone(t *testing.T) {
+	eachTimeoutKind(t, func(t *testing.T, kind sitetest.TimeoutKind) {
+		g := newGuard(t, memlock.New(), middleware.WithDetach(time.Minute))
+		route := wrap(g, steps(sleeps(2*outerTimeout), writes("paid")))
+		srv := serveWithNext(t, sitetest.Timeout(kind, outerTimeout, route))
+
+		assert.Equal(t, sitetest.TimedOut, mustFetch(t, srv).Text)
+		requireNextResponse(t, srv)
+	})
+}
+
+func TestTimeoutDuringAReplacementSendsNoDenialToTheNextRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		// The channel orders the guard's reads before the timeout, which the fake clock does not do for the race detector.
+		denying := make(chan struct{})
+		slowDeny := func(w http.ResponseWriter, r *http.Request, d middleware.Denial) {
+			close(denying)
+			time.Sleep(time.Second)
+			middleware.ProblemJSON(w, r, d)
+		}
+		route := recoverAll(wrap(newGuard(t, memlock.New(), middleware.WithDeny(slowDeny)), steps(aborts)))
+		srv := serveWithNext(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			go route.ServeHTTP(w, r.WithContext(r.Context()))
+			<-denying
+			write(w, sitetest.TimedOut)
+		}))
+		defer time.Sleep(time.Hour)
+
+		assert.Equal(t, sitetest.TimedOut, mustFetch(t, srv).Text)
+		requireNextResponse(t, srv)
+	})
+}
+
+var slowStream = steps(setsHeader("Content-Type", "text/event-stream"), writes("data: 1\n\n"), flushes, sleeps(10*time.Minute))
+
+func TestFollowerFlushesNoErrorEventAtATimeout(t *testing.T) {
+	for name, tt := range map[string]struct {
+		run     func(func())
+		flushes int32
+	}{
+		"second goroutine":   {func(f func()) { go f() }, 1},
+		"server's goroutine": {func(f func()) { f() }, 2},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			defer time.Sleep(time.Hour)
+			route := wrap(newGuard(t, memlock.New(), middleware.WithJoin(join.New(nil))), slowStream)
+			go fetch(serve(t, http1, route))
+			synctest.Wait()
+
+			// This middleware has not yet reacted to its timeout when the guard does.
+			var spy serverSpy
+			fetch(serve(t, http1, spy.watch(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				ctx, cancel := context.WithTimeout(r.Context(), outerTimeout)
+				defer cancel()
+
+				done := make(chan struct{})
+				tt.run(func() {
+					defer close(done)
+					recoverAll(route).ServeHTTP(privateWriter{w}, r.WithContext(ctx))
+				})
+				<-done
+			}))))
+			assert.Equal(t, tt.flushes, spy.flushes.Load(), name)
+		})
+	}
+}
+
+type privateWriter struct{ w http.ResponseWriter }
+
+func (p privateWriter) Header() http.Header         { return p.w.Header() }
+func (p privateWriter) WriteHeader(status int)      { p.w.WriteHeader(status) }
+func (p privateWriter) Write(b []byte) (int, error) { return p.w.Write(b) }
+func (p privateWriter) Flush()                      { flush(p.w) }
+
+func TestFinishedResponseIsNotFlushed(t *testing.T) {
+	for feature, option := range features {
+		t.Run(feature, func(t *testing.T) {
+			eachTimeoutKind(t, func(t *testing.T, kind sitetest.TimeoutKind) {
+				var spy serverSpy
+				g := newGuard(t, memlock.New(), option(), middleware.WithDetach(time.Minute))
+				route := wrap(g, steps(sleeps(2*time.Second), flushes))
+				srv := serve(t, http1, spy.watch(sitetest.Timeout(kind, outerTimeout, route)))
+
+				impatient, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+				fetch(srv, sitetest.Context(impatient))
+				time.Sleep(time.Minute)
+				assert.Zero(t, spy.flushes.Load())
+			})
+		})
+	}
+}
+
+func TestLateResumeSetsNoDeadlineForTheNextRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		defer time.Sleep(time.Hour)
+		g := newGuard(t, memlock.New(), middleware.WithResume(resume.New(nil), user))
+		go send(t, g, slowStream)
+		synctest.Wait()
+		srv := serveWithNext(t, sitetest.Timeout(sitetest.Unwrapping, outerTimeout, steps(sleeps(2*outerTimeout), g.Resume)))
+
+		assert.Equal(t, sitetest.TimedOut, mustFetch(t, srv).Text)
+		requireNextResponse(t, srv)
+	})
+}
+
+// net/http cannot send the middleware's response while the handler waits for the body.
+func TestMaxHoldEndsAStalledUploadAfterATimeout(t *testing.T) {
+	t.Parallel()
+	var seen guardtest.Events
+	g := newGuard(t, memlock.New(), middleware.WithMaxHold(300*time.Millisecond), middleware.WithObserver(seen.Observe))
+	srv := serve(t, http1, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		ctx, timeOut := context.WithCancel(r.Context())
+		defer timeOut()
+
+		route := wrap(g, func(w http.ResponseWriter, r *http.Request) {
+			time.AfterFunc(100*time.Millisecond, timeOut)
+			readBody(w, r)
+		})
+		sitetest.Timeout(sitetest.Unwrapping, time.Hour, route).ServeHTTP(w, r.WithContext(ctx))
+	}))
+
+	sendRaw(t, srv, "HTTP/1.1", stalledUpload)
+	guardtest.Await[lock.Released](t, &seen)
+}
