@@ -8,8 +8,10 @@ import (
 	"net/url"
 	"runtime/debug"
 	"strings"
+	"time"
 
 	"github.com/reqlock/reqlock/internal/guard/degrade"
+	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/runs"
 	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/internal/stores/optional"
@@ -81,6 +83,11 @@ var (
 		Message: "fasthttp and Fiber are not supported, so handlers can run without the lock and retries can get a false 200: " +
 			"serve this route with net/http",
 	}
+	shortDeadline = degrade.Problem{
+		Feature: degrade.Guard, Cause: "short_deadline",
+		Message: "an outer timeout cancelled a handler whose request had spent most of its time waiting for the key, so its work can be half done: " +
+			"set the timeout above the wait plus your slowest handler, or lower WithWait",
+	}
 	stopGuarded = degrade.Problem{
 		Feature: degrade.Guard, Cause: "guarded_stop",
 		Message: "the stop route is behind a guard, so it waits for the handler that it must stop: remove the guard from that route",
@@ -151,6 +158,26 @@ func (g *Guard) checkServer(ctx context.Context) {
 	// Match the directory, because an inlined closure is named after the package that calls it.
 	if bytes.Contains(debug.Stack(), []byte("/fasthttpadaptor/")) {
 		g.problems.Report(ctx, underFasthttp, nil)
+	}
+}
+
+// shortestWait separates a wait for another request from the round trip that even a free key takes.
+const shortestWait = 100 * time.Millisecond
+
+// checkTimeout warns if an outer timeout has cancelled a handler that waited longer than it ran. A short
+// timeout alone is no reason to warn, because it does no harm while queues are short. ctx and sent
+// belong to the handler, which has returned or panicked.
+func (req *request) checkTimeout(ctx context.Context, sent respwriter.Progress) {
+	if req.acquired <= shortestWait || !cancelledFromOutside(ctx) {
+		return
+	}
+
+	// A timeout can have its own cause, and a detached context keeps only the cause.
+	timedOut := req.r.Context().Err() == context.DeadlineExceeded || context.Cause(ctx) == context.DeadlineExceeded
+	mostlyWaited := req.acquired > req.elapsed()/2
+	succeeded := lateSuccess(req.next, sent) != nil && !req.handlerDidNotReturn()
+	if timedOut && mostlyWaited && !succeeded && !req.scope.answeredByInner() {
+		req.guard.problems.Report(req.ctx, shortDeadline, nil)
 	}
 }
 

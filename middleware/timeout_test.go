@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
@@ -229,4 +230,46 @@ func TestMaxHoldEndsAStalledUploadAfterATimeout(t *testing.T) {
 
 	sendRaw(t, srv, "HTTP/1.1", stalledUpload)
 	guardtest.Await[lock.Released](t, &seen)
+}
+
+func TestOuterTimeoutWarnsOnlyIfTheWaitHasHarmedAHandler(t *testing.T) {
+	worksFor := func(d time.Duration) step {
+		return func(w http.ResponseWriter, r *http.Request) {
+			if !base.Sleep(r.Context(), d) {
+				w.WriteHeader(http.StatusInternalServerError)
+			}
+		}
+	}
+
+	const longWait, warning = outerTimeout - 200*time.Millisecond, "guard/short_deadline"
+	for name, tt := range map[string]struct {
+		wait    time.Duration
+		handler http.HandlerFunc
+		want    string
+	}{
+		"cancelled after a long wait":  {longWait, steps(worksFor(time.Second)), warning},
+		"aborted after a long wait":    {longWait, steps(worksFor(time.Second), aborts), warning},
+		"finished in time":             {longWait, steps(worksFor(time.Millisecond)), ""},
+		"finished despite the timeout": {longWait, steps(sleeps(time.Second), writes("paid")), ""},
+		"too slow by itself":           {time.Second, steps(worksFor(time.Hour)), ""},
+		"never started":                {time.Minute, nothing, ""},
+	} {
+		for feature, option := range features {
+			synctest.Test(t, func(t *testing.T) {
+				defer time.Sleep(time.Hour)
+				var seen guardtest.Events
+				locks := memlock.New()
+				g := newGuard(t, locks, option(), middleware.WithWait(outerTimeout), middleware.WithObserver(seen.Observe))
+				holder := hold(t, locks)
+				time.AfterFunc(tt.wait, func() { _ = holder.Release(t.Context()) })
+
+				ctx, cancel := context.WithTimeout(t.Context(), outerTimeout)
+				defer cancel()
+				r := request(t, http.MethodPost, "/").WithContext(ctx)
+				r.Header.Set("Idempotency-Key", "k")
+				recoverAll(wrap(g, tt.handler)).ServeHTTP(httptest.NewRecorder(), r)
+				assert.Equal(t, tt.want, seen.Problems(), "%s, with %s", name, feature)
+			})
+		}
+	}
 }
