@@ -180,12 +180,19 @@ func denyInput(err error, serverFault Reason) error {
 // shareable reports whether another client can use the response to r. That excludes
 // ranges, conditional requests and requests that take over the connection.
 func shareable(r *http.Request) bool {
-	for name := range r.Header {
-		if name == "Range" || name == "Upgrade" || strings.HasPrefix(name, "If-") {
+	for name, values := range r.Header {
+		takesConnection := name == "Upgrade" && !offersTransport(values)
+		if takesConnection || name == "Range" || strings.HasPrefix(name, "If-") {
 			return false
 		}
 	}
 	return r.Method != http.MethodConnect && r.Method != http.MethodTrace && len(r.Trailer) == 0
+}
+
+// offersTransport reports whether an Upgrade header only offers another way to send the same response.
+// On http:// URLs, Java's HttpClient offers h2c by default, and Apache HttpClient offers TLS.
+func offersTransport(upgrade []string) bool {
+	return len(upgrade) == 1 && (upgrade[0] == "h2c" || upgrade[0] == "TLS/1.2")
 }
 
 // WithVerify rejects a request as [Unverified] if verify returns an error. Use it to check the

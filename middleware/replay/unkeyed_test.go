@@ -56,7 +56,7 @@ func TestUnkeyedConditionalPostIsReported(t *testing.T) {
 	for name, condition := range map[string]change{
 		"If-Modified-Since": set("If-Modified-Since", "0"),
 		"Range":             set("Range", "bytes=0-"),
-		"Upgrade":           set("Upgrade", "h2c"),
+		"Upgrade":           set("Upgrade", "websocket"),
 		"trailer": func(r *http.Request) {
 			withoutLength(r)
 			r.Trailer = http.Header{"Checksum": {"1"}}
@@ -68,6 +68,19 @@ func TestUnkeyedConditionalPostIsReported(t *testing.T) {
 			s.get(body("5"), condition)
 			s.requireRuns(2)
 			requireWarnedOnce(t, &s.seen, "replay/conditional_request", 2, "Idempotency-Key")
+		})
+	}
+}
+
+func TestUnkeyedRequestThatOffersAnotherTransportIsReplayed(t *testing.T) {
+	for _, protocol := range []string{"h2c", "TLS/1.2"} {
+		t.Run(protocol, func(t *testing.T) {
+			s := serve(t, setup{opts: unkeyed, handler: counting()})
+			offer := []change{body("5"), set("Connection", "Upgrade"), set("Upgrade", protocol)}
+
+			s.get(offer...)
+			assert.True(t, s.get(offer...).replayed())
+			assert.Empty(t, s.seen.Problems())
 		})
 	}
 }
