@@ -43,6 +43,7 @@ type Guard struct {
 // The error lists every problem with the arguments, one per line.
 func NewGuard(locks lock.Locker, key keyfuncs.Func, opts ...Option) (*Guard, error) {
 	c, err := newConfig(opts)
+	err = errors.Join(err, c.checkWaitsFitWindow())
 	if !base.IsNil(locks) && same(locks, c.fallbackLocks) {
 		err = errors.Join(err, errors.New("middleware: WithFallback: it is the guard's own lock.Locker"))
 	}
@@ -137,11 +138,13 @@ func (g *Guard) Serve(w http.ResponseWriter, r *http.Request, next http.Handler)
 		defer joining.buffers.Close()
 		defer joining.handled.copyTo(r)
 		out := joining.join()
+		out = joining.avoidRetryAfterWindow(out)
 		return joining.respond(joining.preferRecord(out))
 	}
 
 	defer req.handled.copyTo(r)
 	out := req.execute(r.Context(), w, req.lockOptions(), nil)
+	out = req.avoidRetryAfterWindow(out)
 	return req.respond(req.preferRecord(out))
 }
 
@@ -211,6 +214,9 @@ func (req *request) execute(ctx context.Context, w http.ResponseWriter, o lock.O
 	defer req.storeRecord(&out) // clean-up 3
 	if out, done := req.claimRecord(); done {
 		return out
+	}
+	if err := req.checkClaimInWindow(); err != nil {
+		return req.reject(err)
 	}
 
 	// The request is not a duplicate. Complete the stages that were started or postponed.

@@ -48,6 +48,34 @@ func ExampleChat() {
 	// data: Hello
 }
 
+func ExampleDoubleClick() {
+	locks := memlock.New()        // in production: redsynclock.New, redislock.New or pglock.New
+	user := keyfuncs.Const("ann") // in production: the authenticated user
+	key := keyfuncs.Join(keyfuncs.Const("user"), user)
+	guard, err := preset.DoubleClick(locks, preset.DoubleClickConfig{User: user, Resource: key})
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	withdrawals := 0
+	withdraw := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		withdrawals++
+		fmt.Fprint(w, "withdrawal ", withdrawals)
+	})
+	mux := http.NewServeMux()
+	mux.Handle("POST /withdrawals", httplock.Wrap(guard)(withdraw))
+
+	for _, body := range []string{`{"amount":5}`, `{"amount":5}`, `{"amount":7}`} {
+		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/withdrawals", strings.NewReader(body))
+		mux.ServeHTTP(w, r)
+		fmt.Println(body, w.Body)
+	}
+	// Output:
+	// {"amount":5} withdrawal 1
+	// {"amount":5} withdrawal 1
+	// {"amount":7} withdrawal 2
+}
+
 func ExamplePayments() {
 	locks := memlock.New()        // in production: redsynclock.New, redislock.New or pglock.New
 	user := keyfuncs.Const("ann") // in production: the authenticated user

@@ -3,6 +3,13 @@
 //
 //	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: session}, middleware.WithBufferedBody())
 //
+// Choose the preset by the route:
+//
+//   - [DoubleClick] creates or debits once for clients that send no Idempotency-Key.
+//   - [Payments] requires that header, and also rejects a retry after a crash.
+//   - [Webhook] verifies signed events, and recognises repeated deliveries.
+//   - [Chat] shares, replays and resumes the answer of a model.
+//
 // Pass the Guard to httplock.Wrap or ginlock.Wrap. Further options add a quota or metrics, or
 // replace an option of the preset. The error of a preset lists all problems of its arguments.
 //

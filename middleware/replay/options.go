@@ -76,7 +76,10 @@ func WithRequiredKey() Option {
 
 // WithUnkeyed also records requests without an Idempotency-Key, and replays the response to equal
 // requests (see middleware.Fingerprint) for the duration keep, which is usually short. The default,
-// 0, records no such request.
+// 0, records no such request. For a route that creates or debits, use preset.DoubleClick.
+//
+// keep must be longer than middleware.WithWait plus middleware.WithOutageWait. Otherwise the record
+// can expire while a duplicate waits behind another request, and that duplicate runs the handler again.
 //
 // A response is not recorded if it has Set-Cookie, Cache-Control: private or no-store, or Vary: *
 // or User-Agent, or if middleware.WithJoin could not share it; see also [WithPrivate]. Without
@@ -86,7 +89,7 @@ func WithRequiredKey() Option {
 // Add middleware.WithBufferedBody, because a request without a Content-Length is otherwise not recorded.
 // A request with an If-*, Range or Upgrade header is never recorded. The guard's observer receives a
 // warning in these cases, except for a conditional GET or HEAD, an interrupt, or a disconnect from a
-// stream or a model API.
+// stream or a model API. An offer of h2c or TLS/1.2 does not count as an Upgrade.
 func WithUnkeyed(keep time.Duration) Option {
 	err := base.ErrorIf(keep < 0 || (keep > 0 && keep < time.Millisecond), "WithUnkeyed: %v: must be 0, or a millisecond or more: is the unit missing?", keep)
 	return base.Option(err, func(c *config) { c.unkeyed = keep })

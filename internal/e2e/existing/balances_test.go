@@ -41,7 +41,7 @@ func newShop(t *testing.T, locks lock.Locker) http.Handler {
 	router := gin.New()
 	addCouponCheckout(router, locks, key, identify, succeed)
 	require.NoError(t, addTransfers(router, locks, key, user, succeed))
-	require.NoError(t, addUnkeyed(router, locks, key, user, succeed))
+	require.NoError(t, addWithdrawals(router, locks, key, user, succeed))
 
 	orders := mux.NewRouter()
 	addGorillaRoute(orders, locks, http.NotFoundHandler())

@@ -37,7 +37,8 @@ import (
 )
 
 // This file holds the recipes that migration.md and locking.md in docs/guides show, and those for sessions,
-// gorilla/mux and ConnectRPC in docs/reference/routers.md. It ends with the test of keys in docs/guides/testing.md.
+// gorilla/mux and ConnectRPC in docs/reference/routers.md. It also has ignoreDisconnect from docs/reference/guard.md.
+// It ends with the test of keys in docs/guides/testing.md.
 
 func addPayment(mux *http.ServeMux, locks lock.Locker, s *shop) {
 	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
@@ -148,14 +149,12 @@ func changeBalances(ctx context.Context, tx *sql.Tx, payer, payee string, amount
 	return tx.QueryRowContext(ctx, add, amount, payee).Scan(&balance) // sql.ErrNoRows for an unknown payee
 }
 
-func addUnkeyed(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, withdraw gin.HandlerFunc) error {
-	recorder, err := replay.For(locks, 24*time.Hour, replay.WithUnkeyed(10*time.Second), replay.WithPrivate())
+func addWithdrawals(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, withdraw gin.HandlerFunc) error {
+	guard, err := preset.DoubleClick(locks, preset.DoubleClickConfig{User: user, Resource: key})
 	if err != nil {
 		return err
 	}
-	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user),
-		middleware.WithBufferedBody(), middleware.WithMaxHold(time.Minute))
-	router.POST("/withdrawals", ignoreDisconnect, guarded, withdraw)
+	router.POST("/withdrawals", ginlock.Wrap(guard), withdraw)
 	return nil
 }
 

@@ -50,6 +50,9 @@ var presets = map[string]func() (*middleware.Guard, error){
 	"chat": func() (*middleware.Guard, error) {
 		return preset.Chat(memlock.New(), preset.ChatConfig{User: keyfuncs.Header("X-User"), Session: keyfuncs.Path}, quiet)
 	},
+	"double click": func() (*middleware.Guard, error) {
+		return preset.DoubleClick(memlock.New(), preset.DoubleClickConfig{User: keyfuncs.Header("X-User"), Resource: keyfuncs.Path}, quiet)
+	},
 	"payments": func() (*middleware.Guard, error) {
 		return preset.Payments(memlock.New(), preset.PaymentsConfig{User: keyfuncs.Header("X-User"), Resource: keyfuncs.Path}, quiet)
 	},

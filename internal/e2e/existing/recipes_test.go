@@ -102,25 +102,6 @@ func TestAnonymousRequestStillGets401(t *testing.T) {
 	assert.Equal(t, "user:ann", post(0, "/checkout", sitetest.Set("X-User", "ann")).Text)
 }
 
-func TestDoubleClickWithoutAKeyDebitsOnce(t *testing.T) {
-	var debits atomic.Int32
-	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
-		router.Use(func(c *gin.Context) { c.Header("Cache-Control", "no-store") })
-		return addUnkeyed(router, locks, user, user, func(c *gin.Context) { c.String(http.StatusOK, "debit %d", debits.Add(1)) })
-	})
-	var clicks sync.WaitGroup
-	for pod := range 2 {
-		clicks.Go(func() { assert.Equal(t, "debit 1", post(pod, "/withdrawals", sitetest.Body("5")).Text) })
-	}
-	clicks.Wait()
-	assert.Equal(t, "debit 2", post(0, "/withdrawals", sitetest.Body("6")).Text)
-
-	withoutLength := func(r *http.Request) { r.ContentLength = -1 } // as .NET's PostAsJsonAsync sends it
-	for pod := range 2 {
-		assert.Equal(t, "debit 3", post(pod, "/withdrawals", sitetest.Body("7"), withoutLength).Text)
-	}
-}
-
 // The client gives up after the debit and before the response, and then repeats its request.
 func TestRepeatAfterTheClientsTimeoutDebitsOnce(t *testing.T) {
 	for name, respond := range map[string]func(c *gin.Context, receipt string){
@@ -147,7 +128,7 @@ func TestRepeatAfterTheClientsTimeoutDebitsOnce(t *testing.T) {
 					c.Set("connection", c.Request.Context())
 					c.Next()
 				})
-				return addUnkeyed(router, locks, user, user, func(c *gin.Context) {
+				return addWithdrawals(router, locks, user, user, func(c *gin.Context) {
 					debit := debits.Add(1)
 					if debit == 1 {
 						giveUp()

@@ -1,0 +1,94 @@
+package preset
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/stores/optional"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/replay"
+)
+
+// DoubleClickConfig configures [DoubleClick].
+type DoubleClickConfig struct {
+	// User returns the authenticated user. Resource returns the thing that the route changes, with a
+	// constant prefix: keyfuncs.Join(keyfuncs.Const("user"), user). Both are required.
+	//
+	// If a header, a cookie or the host selects a tenant, User must be keyfuncs.Join(tenant, user).
+	// Otherwise one tenant can get another's response.
+	User, Resource keyfuncs.Func
+
+	// Window is the time after a response in which an equal request counts as a duplicate. The
+	// default is ten seconds, and the minimum is 100 ms.
+	Window time.Duration
+
+	// Store is the Locker whose store holds the records. The default is the guard's Locker.
+	// zklock cannot store records, so it needs another Locker here.
+	Store lock.Locker
+}
+
+const (
+	defaultWindow = 10 * time.Second
+	minWindow     = 100 * time.Millisecond // A shorter window misses even a quick double click.
+)
+
+// DoubleClick returns the guard for a route whose clients send no Idempotency-Key. Requests for one
+// resource run one after another. An equal request of the same user gets the first response, while
+// the first request runs and for c.Window afterwards. If a request does have an Idempotency-Key, its
+// response is replayed for 24 hours.
+//
+// The preset has these limits:
+//
+//   - It suits a route that creates or debits. On a read, a toggle or an edit, an intended repetition
+//     gets an old response.
+//   - Cookies are not replayed, so the preset does not suit a login.
+//   - After a crash, a timeout, a 5xx or an outage of the store, the duplicate can run. If clients can
+//     send an Idempotency-Key, [Payments] is safer.
+//   - If the preset replaces your own guard with [replay.WithUnkeyed], fingerprints change. A duplicate
+//     can then run again during that deployment.
+//
+// The key is c.Resource alone. DoubleClick sets these options, followed by opts:
+//
+//	middleware.WithCaller(c.User)
+//	middleware.WithIgnoredHeaders("Accept", "Accept-Encoding")
+//	middleware.WithBufferedBody()
+//	middleware.WithReplay(recorder) // replay.For(c.Store, 24*time.Hour, replay.WithUnkeyed(c.Window), replay.WithPrivate())
+//	middleware.WithWait(min(c.Window/10*9, 9*time.Second))
+//	middleware.WithDetach(5 * time.Minute)
+//	middleware.WithMaxHold(5 * time.Minute)
+//	middleware.WithOutageWait(5 * time.Second)
+//
+// A duplicate that waits for the whole window can miss the first response. DoubleClick therefore
+// returns an error if WithWait, or the grace of WithInterrupt, reaches the window. If an outage delays
+// a request for that long, the request gets 503. The wait of WithSlots is safe, and does not count.
+// The preset cannot limit the wait of an outer guard, so make it the outermost guard.
+//
+// If the first request still runs when the wait ends, the duplicate gets 429. For a slower handler,
+// raise both c.Window and WithWait.
+func DoubleClick(l lock.Locker, c DoubleClickConfig, opts ...middleware.Option) (*middleware.Guard, error) {
+	b := builder{name: "DoubleClick"}
+	user := b.required("User", c.User)
+	resource := b.required("Resource", c.Resource)
+
+	window := cmp.Or(c.Window, defaultWindow)
+	if window < minWindow {
+		b.errs = append(b.errs, fmt.Errorf("DoubleClickConfig.Window is %v: must be 0 for the default, or at least %v", window, minWindow))
+		window = defaultWindow // so that the other arguments can still be checked
+	}
+
+	b.opts = []middleware.Option{
+		middleware.WithCaller(user),
+		middleware.WithIgnoredHeaders("Accept", "Accept-Encoding"), // resty and Apache HttpClient change them in a retry.
+		middleware.WithBufferedBody(),
+		middleware.WithWait(min(window/10*9, 9*time.Second)),
+		middleware.WithDetach(5 * time.Minute),
+		middleware.WithMaxHold(5 * time.Minute),
+	}
+
+	rules := optional.PresetRules{Configured: true, Window: window}
+	b.addRecorder(b.store(l, c.Store), 24*time.Hour, false, rules, replay.WithUnkeyed(window), replay.WithPrivate())
+	return b.build(l, resource, opts)
+}
