@@ -19,6 +19,9 @@ type ChatConfig struct {
 	// User returns the authenticated user, and Session the conversation. Both are required, and
 	// must also work on the routes of Guard.Stop and Guard.Resume. If the Locker has other guards,
 	// give Session a constant prefix: keyfuncs.Join(keyfuncs.Const("chat"), chatID).
+	//
+	// If a user ID can occur in several tenants, User must be keyfuncs.Join(tenant, user).
+	// Otherwise one tenant can get another's answer.
 	User, Session keyfuncs.Func
 
 	// Keep is the time for which a finished answer can be replayed and resumed. The default is

@@ -17,7 +17,7 @@ type DoubleClickConfig struct {
 	// User returns the authenticated user. Resource returns the thing that the route changes, with a
 	// constant prefix: keyfuncs.Join(keyfuncs.Const("user"), user). Both are required.
 	//
-	// If a header, a cookie or the host selects a tenant, User must be keyfuncs.Join(tenant, user).
+	// If a user ID can occur in several tenants, User must be keyfuncs.Join(tenant, user).
 	// Otherwise one tenant can get another's response.
 	User, Resource keyfuncs.Func
 

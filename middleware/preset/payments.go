@@ -15,6 +15,9 @@ import (
 type PaymentsConfig struct {
 	// User returns the authenticated user. Resource returns the thing that is paid for, with a
 	// constant prefix: keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(orderID)). Both are required.
+	//
+	// If a user ID can occur in several tenants, User must be keyfuncs.Join(tenant, user).
+	// Otherwise one tenant can get another's response.
 	User, Resource keyfuncs.Func
 
 	// Transactions declares that the handler calls replay.Save in its database transaction. The

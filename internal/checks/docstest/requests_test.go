@@ -28,7 +28,7 @@ func docsJoin(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) ht
 		return nil, err
 	}
 	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user),
-		middleware.WithBufferedBody(), middleware.WithMaxHold(10*time.Minute))
+		middleware.WithBufferedBody(), middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 	return guarded, nil
 }
 

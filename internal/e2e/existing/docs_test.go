@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"html/template"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
@@ -162,13 +163,29 @@ func ignoreDisconnect(c *gin.Context) {
 	c.Request = c.Request.WithContext(context.WithoutCancel(c.Request.Context()))
 }
 
-func addForm(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, checkout gin.HandlerFunc) error {
+var orderForm = template.Must(template.New("form").Funcs(template.FuncMap{"newID": rand.Text}).Parse(`
+<form method="post" action="/checkout"
+	hx-post="/checkout" hx-swap="outerHTML" hx-on::before-swap="event.detail.shouldSwap = true">
+	<input type="hidden" name="form_id" value="{{newID}}">
+	<label>Postcode <input name="postcode" value="{{.Postcode}}"></label> {{.Error}}
+	<button>Order</button>
+</form>`))
+
+func showDenial(w http.ResponseWriter, _ *http.Request, d middleware.Denial) {
+	w.Header().Set("Content-Type", "text/html; charset=utf-8")
+	w.WriteHeader(d.Status)
+	fmt.Fprint(w, `<p role="alert">We could not confirm this order. Please wait a minute and
+		<a href="/orders">check your orders</a> before you <a href="/checkout">order again</a>.</p>`)
+}
+
+func addForm(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, checkout gin.HandlerFunc) error {
 	sharer, err := join.For(locks, join.WithPrivate())
 	if err != nil {
 		return err
 	}
+	key := keyfuncs.Join(keyfuncs.Const("user"), user)
 	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: key},
-		middleware.WithJoin(sharer), middleware.WithWait(30*time.Second))
+		middleware.WithJoin(sharer), middleware.WithWait(30*time.Second), middleware.WithDeny(showDenial))
 	if err != nil {
 		return err
 	}
@@ -184,7 +201,7 @@ func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer g
 	}
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat")) // Wrap a number in Int, and a UUID in UUID.
 	guarded := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user),
-		middleware.WithBufferedBody(), middleware.WithMaxHold(10*time.Minute))
+		middleware.WithBufferedBody(), middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 	router.POST("/chats/:chat/messages", guarded, answer)
 	return nil
 }
@@ -256,7 +273,8 @@ func envelopeGuard(locks lock.Locker, key, user keyfuncs.Func) (gin.HandlerFunc,
 		w.WriteHeader(http.StatusOK) // An ordinary API writes d.Status.
 		_ = json.NewEncoder(w).Encode(map[string]any{"code": d.Reason, "message": d.Detail})
 	}
-	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithDeny(deny))
+	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user),
+		middleware.WithDetach(time.Minute), middleware.WithDeny(deny))
 	return guarded, nil
 }
 
@@ -276,7 +294,8 @@ func addGateway(mux *http.ServeMux, upstream *url.URL, providerKey string, authe
 			return nil
 		},
 	}
-	guarded := httplock.New(lock.Open, user, middleware.WithQuota(budget), middleware.WithJoin(join.New(nil)), middleware.WithBufferedBody())
+	guarded := httplock.New(lock.Open, user, middleware.WithQuota(budget),
+		middleware.WithJoin(join.New(nil)), middleware.WithCaller(user), middleware.WithBufferedBody())
 	// The budget cannot count batches or fine-tuning.
 	mux.Handle("POST /v1/chat/completions", authenticate(guarded(proxy)))
 }

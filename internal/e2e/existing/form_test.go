@@ -73,7 +73,7 @@ func startFormPods(t *testing.T, checkout gin.HandlerFunc) (pods [2]*gin.Engine)
 		t.Cleanup(func() { _ = locks.Close() })
 
 		pods[i] = gin.New()
-		require.NoError(t, addForm(pods[i], locks, user, user, checkout))
+		require.NoError(t, addForm(pods[i], locks, user, checkout))
 	}
 	return pods
 }
