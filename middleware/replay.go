@@ -196,13 +196,14 @@ func (req *request) replay() error {
 }
 
 // mayRunUnrecorded reports whether the handler may run although the Recorder failed
-// with err. With an Idempotency-Key, that requires a fallback and a real outage.
+// with err. With an Idempotency-Key or under preset.DoubleClick, that requires a fallback and a real outage.
 func (req *request) mayRunUnrecorded(err error) bool {
 	if base.Is[*DeniedError](err) || errors.Is(err, lag.ErrOverloaded) {
 		return false
 	}
 	hasFallback := req.guard.fallback != nil || (req.outer != nil && req.outer.guard.fallback != nil)
-	return !req.entry.Keyed || (hasFallback && !errors.Is(err, lock.ErrBusy))
+	needsRecord := req.entry.Keyed || req.hasWindow()
+	return !needsRecord || (hasFallback && !errors.Is(err, lock.ErrBusy))
 }
 
 // replayed reports a replay to the observer. err is nil if the client received all of it.

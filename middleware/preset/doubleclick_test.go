@@ -332,6 +332,20 @@ func TestDoubleClickDuringAnOutage(t *testing.T) {
 	}
 }
 
+func TestDoubleClickDebitsNothingWithoutItsRecords(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		config := withdrawals
+		config.Store = sitetest.OpenLinkedLocks(t, link)
+		b := startBank(t, routers["httplock"], bubbleLockers["redislock"](t), config)
+
+		link.Silence()
+		defer link.Resume()
+		assert.Equal(t, http.StatusServiceUnavailable, b.click(0, "5").Code)
+		assert.Zero(t, b.debits.Load())
+	})
+}
+
 func TestDoubleClickCanWaitForASlotBeyondTheWindow(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		pool, err := slots.New(memlock.New(), slots.Config{Name: "bank", Size: 1})
