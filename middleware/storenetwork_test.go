@@ -42,20 +42,25 @@ type paymentsPod struct {
 	orders        atomic.Int64
 }
 
+// newPaymentsPod returns a pod that has its own Redis.
+func newPaymentsPod(t *testing.T, locker string) *paymentsPod {
+	p := &paymentsPod{t: t, locker: locker, store: bubble.NewStore(t, bubble.Single)}
+	p.first = p.store.NewLink()
+	p.second = p.store.NewLink()
+	p.first.Delay(time.Millisecond, time.Millisecond)
+	p.second.Delay(time.Millisecond, time.Millisecond)
+	p.name = bubble.NewName(p.first, p.second)
+	p.client = redis.NewClient(p.name.Options())
+	t.Cleanup(func() { _ = p.client.Close() })
+	return p
+}
+
 // onRedisLockers runs test in a bubble for each Redis Locker. The test must call start.
 func onRedisLockers(t *testing.T, test func(*testing.T, *paymentsPod)) {
 	for _, locker := range []string{"redislock", "redsynclock"} {
 		t.Run(locker, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
-				p := &paymentsPod{t: t, locker: locker, store: bubble.NewStore(t, bubble.Single)}
-				p.first = p.store.NewLink()
-				p.second = p.store.NewLink()
-				p.first.Delay(time.Millisecond, time.Millisecond)
-				p.second.Delay(time.Millisecond, time.Millisecond)
-				p.name = bubble.NewName(p.first, p.second)
-				p.client = redis.NewClient(p.name.Options())
-				t.Cleanup(func() { _ = p.client.Close() })
-				test(t, p)
+				test(t, newPaymentsPod(t, locker))
 			})
 		})
 	}
@@ -176,6 +181,34 @@ func TestWarmPodReconnectsAlthoughEveryDialIsSlow(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestPaymentDoesNotRunAgainOnAFormerPrimary(t *testing.T) {
+	onRedisLockers(t, func(t *testing.T, p *paymentsPod) {
+		former := p.first
+		p.name.MoveTo(former)
+		p.startWarm()
+
+		other := newPaymentsPod(t, p.locker) // already uses the new primary
+		other.start()
+		promoted := other.store.NewLink()
+		promoted.DelayDials(2 * time.Second)
+
+		// The dials that hang when the name moves will reach the former primary.
+		former.Silence()
+		time.AfterFunc(6700*time.Millisecond, func() { p.name.MoveTo(promoted) })
+		time.AfterFunc(7700*time.Millisecond, former.Resume)
+		p.payInBursts(20, 2)
+
+		charges := 0
+		charge := func(w http.ResponseWriter, r *http.Request) {
+			charges++
+			respondOK(w, r)
+		}
+		require.Equal(t, http.StatusOK, other.pay("order", charge))
+		require.Equal(t, http.StatusOK, p.pay("order", charge))
+		assert.Equal(t, 1, charges)
+	})
 }
 
 func TestOpenConnectionsServeWhileDialsFailLocally(t *testing.T) {

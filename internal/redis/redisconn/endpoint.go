@@ -67,7 +67,7 @@ func FromOptions(o *redis.Options, timeout time.Duration, newClient func(*redis.
 	}
 	e.makeRoom = e.CloseSpare
 	if !e.sentinel { // followMaster would treat a late connection as the newest, and drop all others
-		e.late = lateDials{lifetime, make(chan struct{}, maxLateDials), make(chan net.Conn)}
+		e.late = lateDials{lifetime: lifetime, running: make(chan struct{}, maxLateDials), conns: make(chan net.Conn)}
 	}
 	return e
 }

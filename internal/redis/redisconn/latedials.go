@@ -3,30 +3,39 @@ package redisconn
 import (
 	"context"
 	"net"
+	"sync/atomic"
 	"time"
 )
 
 const (
 	maxLateDials = 32              // limits the additional sockets of an Endpoint during an outage
 	lateLifetime = 5 * time.Second // how long a late connection waits for a dial that needs it
+	longOutage   = 5 * time.Second // a slow dial ends sooner, and a failover usually takes longer
 )
 
 // lateDials lets the dials of one Endpoint continue after their timeout. Slow DNS or a silent first
 // address delays every dial, so no connection could otherwise be opened.
 //
 // A late connection can lead to a former master. It therefore only replaces a dial that has timed
-// out too, and it is closed when dials are quick again.
+// out too. It is closed when dials are quick again, or if its dial began during a long outage.
 type lateDials struct {
 	lifetime context.Context // ends the dials, and closes the late connections
 	running  chan struct{}   // one value for each dial that may continue; nil if none may
 	conns    chan net.Conn   // the late connections, each with a waiting sender
+
+	tryingSince atomic.Int64 // start of the first dial after the latest success, or 0
+	outageEnd   atomic.Int64 // end of the latest long outage, or 0
 }
 
 // connect returns the result of dial, or a late connection if ctx times out first. It calls abort
 // when dial has returned or must end, which can be after connect has returned.
 func (l *lateDials) connect(ctx context.Context, dial func() (net.Conn, error), abort func()) (net.Conn, error) {
 	start := time.Now()
+	l.tryingSince.CompareAndSwap(0, now())
 	conn, err := l.await(ctx, dial, abort)
+	if err == nil {
+		l.noteSuccess()
+	}
 
 	timedOut := err != nil && ctx.Err() == context.DeadlineExceeded
 	if timedOut {
@@ -48,20 +57,35 @@ func (l *lateDials) connect(ctx context.Context, dial func() (net.Conn, error), 
 func (l *lateDials) await(ctx context.Context, dial func() (net.Conn, error), abort func()) (net.Conn, error) {
 	select {
 	case l.running <- struct{}{}:
+		start := now()
 		return await(ctx, "dialer", func() (net.Conn, error) {
 			defer func() { <-l.running }()
 			defer abort()
 			defer context.AfterFunc(l.lifetime, abort)()
 			return dial()
-		}, l.offer)
+		}, func(late net.Conn) { l.offer(late, start) })
 	default:
 		defer abort()
 		return await(ctx, "dialer", dial, closeConn)
 	}
 }
 
-// offer passes conn to take, or closes conn after lateLifetime.
-func (l *lateDials) offer(conn net.Conn) {
+// noteSuccess records that a dial has succeeded, in time or late.
+func (l *lateDials) noteSuccess() {
+	if since := l.tryingSince.Load(); since != 0 && time.Duration(now()-since) > longOutage {
+		l.outageEnd.Store(now())
+	}
+	l.tryingSince.Store(0) // last, so that a concurrent call cannot miss the outage
+}
+
+// offer passes conn to take. It closes conn after lateLifetime, or immediately after a long outage.
+func (l *lateDials) offer(conn net.Conn, dialStart int64) {
+	l.noteSuccess()
+	if nameMayHaveMoved := dialStart < l.outageEnd.Load(); nameMayHaveMoved {
+		closeConn(conn)
+		return
+	}
+
 	select {
 	case l.conns <- conn:
 	case <-time.After(lateLifetime):

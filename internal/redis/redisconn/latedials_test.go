@@ -76,6 +76,33 @@ func TestLateConnectionReplacesADialThatTimesOutExceptWithSentinel(t *testing.T)
 	}
 }
 
+func TestLateConnectionIsClosedAfterFiveSecondsWithoutASuccessfulDial(t *testing.T) {
+	for outage, sockets := range map[time.Duration]int{5 * time.Second: 2, 5*time.Second + time.Millisecond: 0} {
+		t.Run(outage.String(), func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				link := bubble.NewStore(t, bubble.Single).NewLink()
+				e := openEndpoint(t, link.Options())
+				require.NoError(t, setOnNewConnection(t, e))
+				link.Cut()
+				time.Sleep(time.Hour) // Time without a dial is no outage.
+
+				link.Silence()
+				time.AfterFunc(outage, link.Resume)
+				require.Error(t, setOnNewConnection(t, e))
+
+				// Only these two dials are still running when the outage ends. Closing only the slower
+				// one would favour a former master.
+				time.Sleep(3 * time.Second)
+				require.Error(t, setOnNewConnection(t, e))
+				link.DelayDials(1200 * time.Millisecond)
+				require.Error(t, setOnNewConnection(t, e))
+				time.Sleep(time.Second)
+				assert.Equal(t, sockets, link.Sockets())
+			})
+		})
+	}
+}
+
 func TestUnusedLateConnectionIsClosed(t *testing.T) {
 	for name, end := range map[string]func(*redisconn.Endpoint){
 		"after five seconds": func(*redisconn.Endpoint) { time.Sleep(5 * time.Second) },
