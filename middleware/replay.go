@@ -308,14 +308,7 @@ func (req *request) storeRecord(out *outcome) {
 		cause = cmp.Or(req.cause, cause)
 	}
 
-	ctx := context.WithoutCancel(req.ctx)
-	if req.innerWasInterrupted() {
-		env := guard.From(ctx)
-		env.InnerInterrupted = true
-		ctx = &guard.Context{Context: ctx, Env: env}
-	}
-
-	unsent := req.claim.End(ctx, req.orInnerAbort(cause))
+	unsent := req.claim.End(req.claimEndContext(), req.orInnerAbort(cause))
 	if unsent {
 		out.mustAbort = true
 	}
@@ -326,6 +319,25 @@ func (req *request) storeRecord(out *outcome) {
 	if req.outer != nil && req.entry.detach > 0 && detach.IsDisconnect(cause) {
 		req.guard.problems.Report(req.ctx, innerDisconnect, nil)
 	}
+}
+
+// claimEndContext returns the context for Claim.End. Its Env has the details that the cause lacks.
+func (req *request) claimEndContext() context.Context {
+	ctx := context.WithoutCancel(req.ctx)
+	if !req.innerWasInterrupted() && !req.handlerGaveUp() {
+		return ctx // saves an allocation
+	}
+
+	env := guard.From(ctx)
+	env.InnerInterrupted = req.innerWasInterrupted()
+	env.HandlerGaveUp = req.handlerGaveUp()
+	return &guard.Context{Context: ctx, Env: env}
+}
+
+// handlerGaveUp reports whether the handler has aborted its response, although nothing had stopped it.
+// An inner guard's abort does not count, because a timeout or a lost lease can be its cause.
+func (req *request) handlerGaveUp() bool {
+	return req.panicked.deliberate && req.panicked.cause == nil && !req.scope.has(innerAborted)
 }
 
 // mayQueueAsRetry reports whether the request is a retry that has skipped its wait because of a

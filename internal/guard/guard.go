@@ -44,6 +44,10 @@ type Env struct {
 
 	// InnerInterrupted is true in Claim.End if an interrupt has stopped the handler of an inner guard.
 	InnerInterrupted bool
+
+	// HandlerGaveUp is true in Claim.End if the handler has panicked with http.ErrAbortHandler,
+	// although nothing had stopped it.
+	HandlerGaveUp bool
 }
 
 // A Context carries an Env. It needs one allocation less than context.WithValue, and none if it is

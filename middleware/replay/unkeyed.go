@@ -59,6 +59,12 @@ func (c *claim) reportCutShort(ctx context.Context, copied *transcript.Copy, cau
 		return
 	}
 
+	// A handler must abort its answer if the model fails. The duplicate should then run.
+	modelFailed := isModelAnswer && guard.From(ctx).HandlerGaveUp
+	if modelFailed {
+		return
+	}
+
 	if clientLeft {
 		guard.Report(ctx, unkeyedDisconnected, nil)
 	} else {
