@@ -67,6 +67,50 @@ func TestWriterWritesAheadUpToTheLimitAndDropsNoReader(t *testing.T) {
 	})
 }
 
+func TestLargeWriteBeyondTheLimitDropsNoPausedReader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const keep = 256 * kib
+		tr := newTranscript(keep)
+		tr.WriteAheadAfter(stallLimit)
+		ahead, behind := newReader(t, tr), newReader(t, tr)
+		go func() {
+			_, _ = tr.Write(make([]byte, keep*3/4))
+			_, _ = tr.Write(make([]byte, keep))
+			tr.Complete(nil)
+		}()
+
+		for received := 0; received < keep/4; {
+			p, _, err := ahead.Next(t.Context())
+			require.NoError(t, err)
+			received += len(p)
+		}
+		sleepAndWait(time.Hour)
+
+		assert.Equal(t, io.EOF, read(t.Context(), behind).err)
+	})
+}
+
+func TestReaderIsCatchingUpOnlyUntilItPausesAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const maxPause = 2 * time.Second
+		tr := newTranscript(256 * kib)
+		tr.WriteAheadAfter(stallLimit)
+		reader := newReader(t, tr)
+		writeInBackground(tr, plenty)
+
+		sleepAndWait(stallLimit)
+		assert.False(t, tr.CatchingUp(maxPause))
+
+		_, _, err := reader.Next(t.Context())
+		require.NoError(t, err)
+		sleepAndWait(maxPause - time.Nanosecond)
+		assert.True(t, tr.CatchingUp(maxPause))
+
+		sleepAndWait(time.Nanosecond)
+		assert.False(t, tr.CatchingUp(maxPause))
+	})
+}
+
 func TestSlowerReaderKeepsTheTimeThatTheWriterHasGained(t *testing.T) {
 	const keep, size, writeTime = 256 * kib, 512 * kib, 100 * time.Millisecond
 
@@ -149,4 +193,18 @@ func TestWriterThatRenewsItsDeadlineDoesNotWriteAhead(t *testing.T) {
 			assert.Equal(t, want, written(), "%d deadlines", deadlines)
 		})
 	}
+}
+
+func TestWriterThatClearsItsDeadlineWritesAhead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tr := newTranscript(plenty)
+		tr.WriteAheadAfter(stallLimit)
+		newReader(t, tr)
+		tr.SetWriteDeadline(time.Now().Add(time.Hour))
+		tr.SetWriteDeadline(time.Time{})
+
+		written := writeInBackground(tr, plenty/2)
+		sleepAndWait(stallLimit)
+		assert.Equal(t, plenty/2, written())
+	})
 }
