@@ -19,6 +19,9 @@ import (
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
+// maxRequest adds a minute for the upload, and for the waits for the key and for a slot.
+const maxRequest = maxAnswer + time.Minute
+
 func main() {
 	gin.SetMode(gin.ReleaseMode)
 	if err := run(); err != nil {
@@ -65,7 +68,8 @@ func serve(addr string, handler http.Handler) error {
 		return fmt.Errorf("%w; set ADDR to a free address, such as localhost:8090", err)
 	}
 
-	srv := &http.Server{Handler: handler, ReadTimeout: time.Minute}
+	// WriteTimeout disconnects a silent client, which would keep its answer in memory and block Shutdown.
+	srv := &http.Server{Handler: handler, ReadTimeout: time.Minute, WriteTimeout: maxRequest}
 	signalled, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 
@@ -82,8 +86,7 @@ func serve(addr string, handler http.Handler) error {
 	stop() // A second signal ends the process immediately.
 	log.Print("shutting down after the running answers")
 
-	// The extra minute covers the waits for the key and for a slot.
-	ctx, cancel := context.WithTimeout(context.Background(), maxAnswer+time.Minute)
+	ctx, cancel := context.WithTimeout(context.Background(), maxRequest)
 	defer cancel()
 	return srv.Shutdown(ctx)
 }
