@@ -33,8 +33,8 @@
 // same, like a JWT's claim "sub". A token or an IP address changes.
 //
 // With [Const], [Host] or [Pattern] alone, all users share one lock. That suits only a quick handler
-// for something that they all change, such as the stock of a small shop. If users share a key and
-// the handler reads a body, use middleware.WithBufferedBody, so that a stalled upload holds no key.
+// for something that they all change, such as the stock of a small shop. A shared key also needs
+// [options that limit stalled clients].
 //
 // # Writing a Func
 //
@@ -70,5 +70,6 @@
 // If outer middleware has read the body, these functions use the parsed form or gin's cached
 // body. Without either, the value is missing, and the function logs a warning once.
 //
+// [options that limit stalled clients]: https://github.com/reqlock/reqlock/blob/main/docs/reference/guard.md#which-options-does-a-route-need
 // [test your keys]: https://github.com/reqlock/reqlock/blob/main/docs/guides/testing.md#do-two-requests-lock-the-same-key
 package keyfuncs

@@ -19,12 +19,14 @@
 //
 // # Options
 //
+// The manual shows [which options a route needs].
+//
 //   - Waiting for the key: [WithWait], [WithMaxQueue], [WithInterrupt].
 //   - Holding the key: [WithTTL], [WithMaxHold], [WithDetach].
 //   - Slow uploads: [WithBufferedBody].
 //   - Selecting requests: [WithSkip], [WithVerify].
 //   - Duplicates, retries and reloads: [WithJoin], [WithReplay], [WithResume].
-//   - Comparing requests: [WithCaller], [WithIgnoredHeaders], [WithFingerprint].
+//   - Comparing requests: [WithCaller], [WithBufferedBody], [WithIgnoredHeaders], [WithFingerprint].
 //   - Limiting use: [WithQuota], [WithSlots].
 //   - Outages: [WithOutageWait], [WithFallback].
 //   - Memory: [WithMaxBody], [WithBodyMemory], [WithResponseMemory].
@@ -119,4 +121,6 @@
 // quota and resume. Applications create them with the For function of those packages. They need
 // neither the methods of these interfaces, nor the errors and types that those methods use: [Call],
 // [Run], [Plan], [Entry], [Claim], [Spending], [Stream], [StreamLog] and [DeniedError].
+//
+// [which options a route needs]: https://github.com/reqlock/reqlock/blob/main/docs/reference/guard.md#which-options-does-a-route-need
 package middleware
