@@ -24,6 +24,7 @@ func ExampleNew() {
 	key := keyfuncs.Join(ginlock.Value("userID"), keyfuncs.PathValue("session"))
 
 	router := gin.New()
+	router.Use(gin.Recovery(), ginlock.QuietAborts())
 	chats := router.Group("/sessions/:session", auth)
 	chats.POST("/messages", ginlock.New(locks, key, middleware.WithWait(3*time.Second)), func(c *gin.Context) {
 		lease, _ := lock.From(c.Request.Context())
@@ -47,9 +48,11 @@ func ExampleNew_join() {
 	guarded := ginlock.New(locks, room,
 		middleware.WithJoin(sharer),
 		middleware.WithCaller(ginlock.Value("userID")),
-		middleware.WithBufferedBody()) // One user's stalled upload does not hold the room.
+		middleware.WithMaxHold(10*time.Minute), // longer than your longest answer
+		middleware.WithBufferedBody())          // One user's stalled upload does not hold the room.
 
 	router := gin.New()
+	router.Use(gin.Recovery(), ginlock.QuietAborts())
 	rooms := router.Group("/rooms/:room", func(c *gin.Context) { c.Set("userID", "u1") }) // your authentication
 	rooms.POST("/messages", guarded, func(c *gin.Context) {
 		c.String(http.StatusOK, "an answer to %s", c.GetString("userID"))
@@ -69,6 +72,7 @@ func ExampleStop() {
 		log.Fatal(err)
 	}
 	router := gin.New()
+	router.Use(gin.Recovery(), ginlock.QuietAborts())
 	router.Use(func(c *gin.Context) { c.Set("userID", "u1") }) // your authentication
 	router.POST("/sessions/:session/messages", ginlock.Wrap(guard), func(c *gin.Context) { <-c.Request.Context().Done() })
 	router.POST("/sessions/:session/stop", ginlock.Stop(guard))

@@ -7,7 +7,7 @@
 //	}
 //	defer locks.Close()
 //	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
-//	guard, err := middleware.NewGuard(locks, key, middleware.WithWait(time.Second))
+//	guard, err := middleware.NewGuard(locks, key, middleware.WithDetach(time.Minute)) // A disconnect does not cancel the payment.
 //	if err != nil {
 //		return err
 //	}

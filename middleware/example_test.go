@@ -54,10 +54,11 @@ func ExampleOpenAIErrors() {
 }
 
 // While Redis is unavailable, the fallback still orders the requests of this process.
+// Other processes can run concurrently, so a payment should have no fallback.
 func ExampleWithFallback() {
 	locks := unavailableLocker{} // represents a Redis Locker during an outage
 	local := memlock.New()       // shared by all guards that use locks
-	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.Query("order")))
+	key := keyfuncs.Join(keyfuncs.Const("draft"), keyfuncs.Int(keyfuncs.Query("draft")))
 	fenced := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		lease, _ := lock.From(r.Context())
 		fmt.Println("runs, with a fence:", lease.Fence() > 0)
@@ -68,7 +69,7 @@ func ExampleWithFallback() {
 		fmt.Println(err)
 		return
 	}
-	guard.Serve(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/pay?order=7", nil), fenced)
+	guard.Serve(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/save?draft=7", nil), fenced)
 	// Output: runs, with a fence: true
 }
 

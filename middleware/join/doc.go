@@ -2,7 +2,8 @@
 //
 //	sharer, err := join.For(locks)
 //	…
-//	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user), middleware.WithBufferedBody())
+//	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user),
+//		middleware.WithBufferedBody(), middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 //
 // For a chat, preset.Chat creates the Sharer together with the rest of the guard.
 //

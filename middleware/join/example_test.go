@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"time"
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -25,7 +26,8 @@ func ExampleFor() {
 
 	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
 	key := keyfuncs.Join(keyfuncs.Const("user"), user)
-	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user), middleware.WithBufferedBody())
+	guarded := httplock.New(locks, key, middleware.WithJoin(sharer), middleware.WithCaller(user),
+		middleware.WithBufferedBody(), middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 
 	finish := make(chan struct{})
 	server := httptest.NewServer(guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -65,7 +65,8 @@ func Example() {
 	}
 
 	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
-	guarded := httplock.New(locks, key, middleware.WithReplay(recorder))
+	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
+	guarded := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user))
 	http.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		saved, err := charge(r.Context(), r.PathValue("order"))
 		switch {

@@ -12,7 +12,8 @@
 //	if err != nil {
 //		return err
 //	}
-//	guarded := httplock.New(locks, key, middleware.WithQuota(budget))
+//	guarded := httplock.New(locks, key, middleware.WithQuota(budget),
+//		middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 //
 // Before its handler runs, a request reserves from all its limits or from none. If a limit is
 // exceeded, the request gets 429. When the handler returns, the usage that the response reports

@@ -4,7 +4,7 @@
 //
 //	recorder, err := replay.For(locks, 24*time.Hour)
 //	…
-//	guarded := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user))
+//	guarded := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithDetach(time.Minute))
 //
 // A client marks the attempts of one request with the same Idempotency-Key header
 // (draft-ietf-httpapi-idempotency-key-header). [WithUnkeyed] also records requests

@@ -22,7 +22,8 @@ func ExampleFor() {
 		log.Fatal(err)
 	}
 	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.Query("order")))
-	guarded := httplock.New(locks, key, middleware.WithReplay(recorder))
+	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
+	guarded := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithDetach(time.Minute))
 	pay := guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Println("charging the card")
 		w.WriteHeader(http.StatusCreated)
@@ -30,6 +31,7 @@ func ExampleFor() {
 
 	for range 2 {
 		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/pay?order=42", nil)
+		r.Header.Set("X-User-ID", "ann")
 		r.Header.Set("Idempotency-Key", "8e03978e")
 		pay.ServeHTTP(w, r)
 		fmt.Println(w.Code, w.Header()[replay.ReplayedHeader])
@@ -49,7 +51,8 @@ func ExampleRecorder_Resolve() {
 
 	var operationID string // in production: from the log
 	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.Query("order")))
-	guarded := httplock.New(locks, key, middleware.WithReplay(recorder))
+	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
+	guarded := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithDetach(time.Minute))
 	pay := guarded(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		operationID, _ = replay.OperationID(r.Context())
 		panic("a bug after the call to the provider")
@@ -58,6 +61,7 @@ func ExampleRecorder_Resolve() {
 	post := func() {
 		defer func() { _ = recover() }()
 		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/pay?order=42", nil)
+		r.Header.Set("X-User-ID", "ann")
 		r.Header.Set("Idempotency-Key", "8e03978e")
 		pay.ServeHTTP(w, r)
 		fmt.Println(w.Code)

@@ -2,7 +2,8 @@
 //
 //	streams, err := resume.For(locks)
 //	…
-//	guard, err := middleware.NewGuard(locks, key, middleware.WithResume(streams, user))
+//	guard, err := middleware.NewGuard(locks, key, middleware.WithResume(streams, user),
+//		middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 //	…
 //	mux.Handle("POST /chats/{chat}", httplock.Wrap(guard)(chat))
 //	mux.HandleFunc("GET /chats/{chat}/stream", guard.Resume)

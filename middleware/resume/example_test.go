@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"regexp"
+	"time"
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -23,7 +24,8 @@ func ExampleFor() {
 	}
 	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
 	key := keyfuncs.Join(user, keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat")))
-	guard, err := middleware.NewGuard(locks, key, middleware.WithResume(streams, user))
+	guard, err := middleware.NewGuard(locks, key, middleware.WithResume(streams, user),
+		middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 	if err != nil {
 		log.Fatal(err)
 	}

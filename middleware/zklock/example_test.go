@@ -4,9 +4,11 @@ import (
 	"fmt"
 	"log"
 	"net/http"
+	"time"
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/zklock"
 )
 
@@ -19,7 +21,7 @@ func ExampleNew() {
 	defer locks.Close()
 
 	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
-	guarded := httplock.New(locks, key)
+	guarded := httplock.New(locks, key, middleware.WithDetach(time.Minute))
 	mux := http.NewServeMux()
 	mux.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintln(w, "paid", r.PathValue("order"))

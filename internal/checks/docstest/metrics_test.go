@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"testing"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
@@ -33,7 +34,7 @@ func TestMetricsSetUp(t *testing.T) {
 		log.Fatal(err)
 	}
 	defer locks.Close()
-	guarded := httplock.New(locks, key, middleware.WithObserver(observe))
+	guarded := httplock.New(locks, key, middleware.WithObserver(observe), middleware.WithDetach(time.Minute))
 	mux.Handle("POST /orders/{order}/pay", guarded(pay))
 	mux.Handle("GET /metrics", promhttp.Handler())
 

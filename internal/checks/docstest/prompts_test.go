@@ -35,9 +35,9 @@ func promptRoute(router *gin.Engine, locks lock.Locker, authenticate, answer gin
 		middleware.WithReplay(recorder),
 		middleware.WithCaller(user),
 		middleware.WithBufferedBody(),
-		middleware.WithMaxHold(10*time.Minute),
-		middleware.WithWait(2*time.Minute),   // longer than an answer
-		middleware.WithDetach(2*time.Minute)) // A double click drops the first request.
+		middleware.WithMaxHold(10*time.Minute), // longer than your longest answer
+		middleware.WithWait(2*time.Minute),     // longer than a usual answer
+		middleware.WithDetach(2*time.Minute))   // A double click drops the first request.
 	router.POST("/ask", authenticate, guarded, answer)
 	return nil
 }

@@ -35,7 +35,8 @@ func quotaSetup(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) 
 	if err != nil {
 		log.Fatal(err)
 	}
-	guarded := httplock.New(locks, key, middleware.WithQuota(budget), middleware.WithMaxHold(10*time.Minute))
+	guarded := httplock.New(locks, key, middleware.WithQuota(budget),
+		middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 	client := &http.Client{Transport: quota.Transport(nil)} // for your model's SDK
 	return guarded, client
 }

@@ -37,7 +37,7 @@ func docsReplay(locks lock.Locker, key, user keyfuncs.Func) (func(http.Handler) 
 	if err != nil {
 		return nil, err
 	}
-	guarded := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user))
+	guarded := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithDetach(time.Minute))
 	return guarded, nil
 }
 
