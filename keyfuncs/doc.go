@@ -30,7 +30,8 @@
 //
 // Take the user from your authentication, so that the client cannot choose it. Use a context value,
 // or a header that your gateway sets and removes from incoming requests. The value must stay the
-// same, like a JWT's claim "sub". A token or an IP address changes.
+// same, like a JWT's claim "sub". A token or an IP address changes. If one user ID can occur in
+// several tenants, use Join(tenant, user) as the user, or one tenant can get another's response.
 //
 // With [Const], [Host] or [Pattern] alone, all users share one lock. That suits only a quick handler
 // for something that they all change, such as the stock of a small shop. A shared key also needs
