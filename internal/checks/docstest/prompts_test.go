@@ -26,7 +26,7 @@ import (
 
 // promptRoute has the first recipe of "Cache repeated prompts" in docs/guides/chat.md.
 func promptRoute(router *gin.Engine, locks lock.Locker, authenticate, answer gin.HandlerFunc) error {
-	recorder, err := replay.For(locks, time.Minute, replay.WithUnkeyed(time.Minute), replay.WithPrivate())
+	recorder, err := replay.For(locks, 3*time.Minute, replay.WithUnkeyed(3*time.Minute), replay.WithPrivate())
 	if err != nil {
 		return err
 	}
@@ -36,7 +36,7 @@ func promptRoute(router *gin.Engine, locks lock.Locker, authenticate, answer gin
 		middleware.WithCaller(user),
 		middleware.WithBufferedBody(),
 		middleware.WithMaxHold(10*time.Minute), // longer than your longest answer
-		middleware.WithWait(2*time.Minute),     // longer than a usual answer
+		middleware.WithWait(2*time.Minute),     // longer than a usual answer, and shorter than WithUnkeyed
 		middleware.WithDetach(2*time.Minute))   // A double click drops the first request.
 	router.POST("/ask", authenticate, guarded, answer)
 	return nil
@@ -90,12 +90,24 @@ func TestPromptIsPaidOnceAfterADroppedFirstClick(t *testing.T) {
 	})
 }
 
-func TestPromptIsReplayedToItsUserForAMinute(t *testing.T) {
+func TestPromptIsReplayedAfterAWaitBehindOtherPrompts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newPromptService(t)
+		for _, prompt := range []string{"hi", "second", "third", "fourth"} {
+			go s.ask(t.Context(), "ann", prompt)
+			time.Sleep(time.Second)
+		}
+
+		assert.Contains(t, s.ask(t.Context(), "ann", "hi"), "answer 1")
+	})
+}
+
+func TestPromptIsReplayedToItsUserForThreeMinutes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newPromptService(t)
 		require.Contains(t, s.ask(t.Context(), "ann", "hi"), "answer 1")
 
-		time.Sleep(59 * time.Second)
+		time.Sleep(3*time.Minute - time.Second)
 		assert.Contains(t, s.ask(t.Context(), "ann", "hi"), "answer 1")
 
 		time.Sleep(2 * time.Second)
