@@ -19,8 +19,9 @@
 //   - [github.com/reqlock/reqlock/middleware/memlock] for one process and for tests
 //
 // A lock only orders requests. To remove duplicates as well, start with
-// [github.com/reqlock/reqlock/middleware/preset], which builds complete guards for chats, payments
-// and webhooks. [How it works] explains what happens to a request, and the [manual] lists all pages.
+// [github.com/reqlock/reqlock/middleware/preset], which builds complete guards for chats, payments,
+// double clicks and webhooks. [How it works] explains what happens to a request, and the [manual]
+// lists all pages.
 //
 // [How it works]: https://github.com/reqlock/reqlock/blob/main/docs/how-it-works.md
 // [manual]: https://github.com/reqlock/reqlock/blob/main/docs/README.md

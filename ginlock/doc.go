@@ -1,7 +1,7 @@
 // Package ginlock is the gin middleware. Requests with the same key run the handlers after it
 // one after another, across all processes that share the [lock.Locker].
 //
-// For a chat, a payment or a webhook, build the guard with package
+// For a chat, a payment, a double click or a webhook, build the guard with package
 // [github.com/reqlock/reqlock/middleware/preset] and pass it to [Wrap]. For a plain lock, use
 // [New]:
 //

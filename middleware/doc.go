@@ -13,7 +13,7 @@
 //	}
 //	mux.Handle("POST /orders/{order}/pay", httplock.Wrap(guard)(pay)) // with gin: ginlock.Wrap(guard)
 //
-// For a chat, a payment or a webhook, start with package
+// For a chat, a payment, a double click or a webhook, start with package
 // [github.com/reqlock/reqlock/middleware/preset], which builds a complete Guard. The manual starts
 // at https://github.com/reqlock/reqlock/blob/main/docs/guides/locking.md.
 //

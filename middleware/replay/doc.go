@@ -1,6 +1,6 @@
 // Package replay records responses and replays them to retries. A client that has
 // lost a response can repeat its request, and the handler does not run twice. Create
-// the Recorder with [For], or use package preset for payments and webhooks.
+// the Recorder with [For], or use package preset for payments, double clicks and webhooks.
 //
 //	recorder, err := replay.For(locks, 24*time.Hour)
 //	…

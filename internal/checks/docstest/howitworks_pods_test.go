@@ -34,6 +34,8 @@ func newComparedGuard(column string, locks lock.Locker) (*middleware.Guard, erro
 	switch column {
 	case "Plain guard":
 		return middleware.NewGuard(locks, keyfuncs.Path, quiet)
+	case "DoubleClick":
+		return preset.DoubleClick(locks, preset.DoubleClickConfig{User: user, Resource: keyfuncs.Path}, quiet)
 	case "Payments":
 		return preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: keyfuncs.Path}, quiet)
 	case "Chat":
@@ -63,11 +65,12 @@ type comparedPod struct {
 	link   *bubble.Link // connection to Redis
 	locks  *redislock.Locker
 	runs   atomic.Int32
+	keyed  bool // whether requests have an Idempotency-Key by default
 }
 
 // startPod starts a pod that guards handler for POST requests, and resumes streams for GET requests.
 func (s comparedService) startPod(handler http.HandlerFunc) *comparedPod {
-	pod := &comparedPod{link: s.store.NewLink()}
+	pod := &comparedPod{link: s.store.NewLink(), keyed: s.column != "DoubleClick"}
 	locks, err := redislock.New(pod.link.Client(), redislock.WithObserver(ignoreEvent))
 	require.NoError(s.t, err)
 	guard, err := newComparedGuard(s.column, locks)
@@ -88,7 +91,9 @@ func (s comparedService) startPod(handler http.HandlerFunc) *comparedPod {
 
 // post sends the same request on each call, unless changes alter it.
 func (pod *comparedPod) post(changes ...sitetest.Change) sitetest.Answer {
-	changes = append([]sitetest.Change{sitetest.Set("Idempotency-Key", "first")}, changes...)
+	if pod.keyed {
+		changes = append([]sitetest.Change{sitetest.Set("Idempotency-Key", "first")}, changes...)
+	}
 	return sitetest.Post(pod.server.Client(), pod.server.URL, changes...)
 }
 

@@ -103,8 +103,8 @@ func checkConcurrentDuplicate(t *testing.T, s comparedService, cell string) {
 	first.postInBackground()
 	start := time.Now()
 	got := second.outcome()
-	if got == "runs" && time.Since(start) >= time.Second {
-		got = "waits, then runs"
+	if time.Since(start) >= time.Second && slices.Contains([]string{"runs", "replay"}, got) {
+		got = "waits, then " + got
 	}
 	assert.Equal(t, cell, got)
 }
