@@ -1,7 +1,7 @@
 // Package httplock is the middleware for net/http, chi and echo. Requests with the same key run
 // the handler one after another, across all processes that share the [lock.Locker].
 //
-// For a chat, a payment or a webhook, build the guard with package
+// For a chat, a payment, a double click or a webhook, build the guard with package
 // [github.com/reqlock/reqlock/middleware/preset] and pass it to [Wrap]. For a plain lock, use
 // [New]:
 //

@@ -268,7 +268,8 @@ func (e noneOf) Error() string {
 // outside, then lock both keys in the same order for every request, and cannot deadlock:
 //
 //	first, second := keyfuncs.Sorted(payer, payee)
-//	router.POST("/transfers", ginlock.New(locks, first), ginlock.New(locks, second), transfer)
+//	lockFirst := ginlock.New(locks, first, middleware.WithDetach(time.Minute), middleware.WithMaxHold(time.Minute))
+//	router.POST("/transfers", lockFirst, ginlock.New(locks, second), transfer)
 //
 // a and b need the same prefix and spelling, so that one account always has one key. If the keys
 // are equal, the inner guard uses the outer guard's lease. If a or b fails, both functions fail, so

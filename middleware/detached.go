@@ -30,8 +30,8 @@ import (
 // [context.Canceled], and [context.Cause] returns the timeout.
 //
 // If [WithReplay], WithResume or an inner guard has its own limit, the longest limit applies. Inside
-// a preset, the preset's limit applies. If outer middleware cancels the request's context without a
-// cause, or a write to the client fails, that counts as a disconnect.
+// a preset other than DoubleClick, the preset's limit applies. If outer middleware cancels the
+// request's context without a cause, or a write to the client fails, that counts as a disconnect.
 func WithDetach(limit time.Duration) Option {
 	return base.Option(checkDuration("WithDetach", limit), func(c *config) { c.detach = limit })
 }
