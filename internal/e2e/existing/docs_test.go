@@ -244,7 +244,7 @@ func sessionIDKey(store sessions.Store) keyfuncs.Func {
 func addGorillaRoute(router *mux.Router, locks lock.Locker, pay http.Handler) {
 	order := func(r *http.Request) (string, error) { return mux.Vars(r)["id"], nil }
 	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(order))
-	router.Handle("/orders/{id}", httplock.New(locks, key)(pay))
+	router.Handle("/orders/{id}", httplock.New(locks, key, middleware.WithDetach(time.Minute))(pay))
 }
 
 func addConnectService(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func, procedure string, service http.Handler) {
