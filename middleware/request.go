@@ -47,6 +47,7 @@ type request struct {
 	// acquire
 	scope    *scope
 	waited   bool          // whether the request has waited for another one
+	longWait bool          // whether the wait for the key has exceeded shortestWait
 	lease    lock.Lease    // nil until acquired, and nil if an outer guard holds the key
 	acquired time.Duration // time from arrival to the lease
 

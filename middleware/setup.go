@@ -63,7 +63,8 @@ var (
 	}
 	recorderReplaced = degrade.Problem{
 		Feature: degrade.Replay, Cause: "preset_option",
-		Message: "WithReplay replaces the preset's Recorder: move Transactions, Keep and Store to your own, and use replay.WithRequiredKey for payments",
+		Message: "WithReplay replaces the preset's Recorder: move Transactions, Keep and Store to your own, and use replay.WithRequiredKey for payments; " +
+			"DoubleClick needs replay.WithUnkeyed and replay.WithPrivate",
 	}
 	innerOptions = degrade.Problem{
 		Feature: degrade.Guard, Cause: "nested_guard",
@@ -164,21 +165,30 @@ func (g *Guard) checkServer(ctx context.Context) {
 // shortestWait separates a wait for another request from the round trip that even a free key takes.
 const shortestWait = 100 * time.Millisecond
 
-// checkTimeout warns if an outer timeout has cancelled a handler that waited longer than it ran. A short
+// checkDeadline warns if an outer timeout has cancelled a handler that waited longer than it ran. A short
 // timeout alone is no reason to warn, because it does no harm while queues are short. ctx and sent
 // belong to the handler, which has returned or panicked.
-func (req *request) checkTimeout(ctx context.Context, sent respwriter.Progress) {
-	if req.acquired <= shortestWait || !cancelledFromOutside(ctx) {
+func (req *request) checkDeadline(ctx context.Context, sent respwriter.Progress) {
+	if !req.longWait || !cancelledFromOutside(ctx) {
 		return
 	}
 
 	// A timeout can have its own cause, and a detached context keeps only the cause.
 	timedOut := req.r.Context().Err() == context.DeadlineExceeded || context.Cause(ctx) == context.DeadlineExceeded
 	mostlyWaited := req.acquired > req.elapsed()/2
-	succeeded := lateSuccess(req.next, sent) != nil && !req.handlerDidNotReturn()
-	if timedOut && mostlyWaited && !succeeded && !req.scope.answeredByInner() {
+	if timedOut && mostlyWaited && !req.confirmedWork(sent) && !req.scope.answeredByInner() {
 		req.guard.problems.Report(req.ctx, shortDeadline, nil)
 	}
+}
+
+// confirmedWork reports whether the response of a cancelled handler shows that its work is done.
+func (req *request) confirmedWork(sent respwriter.Progress) bool {
+	if req.handlerDidNotReturn() {
+		return false
+	}
+
+	redirected := sent.Status()/100 == 3
+	return redirected || sent.Status() == http.StatusNoContent || lateSuccess(req.next, sent) != nil
 }
 
 // checkInner warns about the options of g that have no effect, because outer holds the key.

@@ -106,6 +106,47 @@ func TestAbortKeepsTheResponseThatTimeoutMiddlewareIsSending(t *testing.T) {
 	})
 }
 
+func TestRollbackAfterATimeoutBreaksASuccessThatHasBegun(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		defer time.Sleep(time.Hour)
+		rollBack := steps(writes("paid"), flushes, writes("thanks"), sleeps(outerTimeout+time.Second), aborts)
+		route := sitetest.Timeout(sitetest.Private, outerTimeout, wrap(newGuard(t, memlock.New()), rollBack))
+		slowAccessLog := sleeps(2 * time.Second)
+
+		assert.Error(t, fetch(serve(t, http1, steps(route.ServeHTTP, slowAccessLog))).Err)
+	})
+}
+
+// gin and gzhttp take their writers from a pool.
+func TestLateAbortLeavesTheNextUserOfAPooledWriterAlone(t *testing.T) {
+	eachTimeoutKind(t, func(t *testing.T, kind sitetest.TimeoutKind) {
+		pooled := new(otherWriter)
+		reused := make(chan struct{})
+		route := sitetest.Timeout(kind, outerTimeout, wrap(newGuard(t, memlock.New()), func(w http.ResponseWriter, _ *http.Request) {
+			<-reused
+			write(w, "paid")
+			panic(http.ErrAbortHandler)
+		}))
+
+		mux := http.NewServeMux()
+		mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+			pooled.ResponseWriter = w
+			route.ServeHTTP(pooled, r)
+		})
+		mux.HandleFunc("/next", func(w http.ResponseWriter, _ *http.Request) {
+			synctest.Wait()
+			pooled.ResponseWriter = w
+			write(w, "next")
+			close(reused)
+			synctest.Wait()
+		})
+		srv := serve(t, http1, mux)
+
+		assert.Equal(t, sitetest.TimedOut, mustFetch(t, srv).Text)
+		requireNextResponse(t, srv)
+	})
+}
+
 func TestWriteAfterATimeoutLeavesTheNextRequestAlone(t *testing.T) {
 	eachTimeoutKind(t, func(t *testing.T, kind sitetest.TimeoutKind) {
 		g := newGuard(t, memlock.New(), middleware.WithDetach(time.Minute))
@@ -251,6 +292,7 @@ func TestOuterTimeoutWarnsOnlyIfTheWaitHasHarmedAHandler(t *testing.T) {
 		"aborted after a long wait":    {longWait, steps(worksFor(time.Second), aborts), warning},
 		"finished in time":             {longWait, steps(worksFor(time.Millisecond)), ""},
 		"finished despite the timeout": {longWait, steps(sleeps(time.Second), writes("paid")), ""},
+		"redirected after the timeout": {longWait, steps(sleeps(time.Second), setsStatus(http.StatusSeeOther)), ""},
 		"too slow by itself":           {time.Second, steps(worksFor(time.Hour)), ""},
 		"never started":                {time.Minute, nothing, ""},
 	} {
@@ -272,4 +314,23 @@ func TestOuterTimeoutWarnsOnlyIfTheWaitHasHarmedAHandler(t *testing.T) {
 			})
 		}
 	}
+}
+
+func TestOuterTimeoutAfterASlowUploadDoesNotWarn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var seen guardtest.Events
+		g := newGuard(t, memlock.New(), withRecords(), middleware.WithObserver(seen.Observe))
+		body, upload := io.Pipe()
+		time.AfterFunc(outerTimeout-time.Millisecond, func() {
+			_, _ = io.WriteString(upload, "x")
+			_ = upload.Close()
+		})
+
+		ctx, cancel := context.WithTimeout(t.Context(), outerTimeout)
+		defer cancel()
+		r := post(body).WithContext(ctx)
+		r.Header.Set("Idempotency-Key", "k")
+		assert.True(t, g.Serve(httptest.NewRecorder(), r, steps(sleeps(time.Second))))
+		assert.Empty(t, seen.Problems())
+	})
 }

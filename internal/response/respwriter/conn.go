@@ -23,7 +23,7 @@ var longAgo = time.Unix(1, 0)
 
 // FailWrites makes blocked and future writes to the client fail, including the write that
 // marks the end of the response. It reports whether it reached the connection. It may be
-// called while another goroutine uses w, and leaves a finished response alone.
+// called while another goroutine uses w, and leaves a finished HTTP/1 response alone, which counts as reached.
 func FailWrites(w http.ResponseWriter) bool {
 	return setDeadline(w, writeDeadliner.SetWriteDeadline, longAgo, serverResponse.finished)
 }
@@ -49,6 +49,11 @@ func UnblockReads(w http.ResponseWriter) bool {
 func LimitWrites(w http.ResponseWriter, deadline time.Time) {
 	defer func() { _ = recover() }() // as in setDeadline
 	_ = Passthrough{w}.SetWriteDeadline(deadline)
+}
+
+// ServesAnother reports whether r has ended, and an outer router has reused w for another request.
+func ServesAnother(w http.ResponseWriter, r *http.Request) bool {
+	return exposedResponse(w).belongsToAnother(r)
 }
 
 // HidesConnection reports whether a wrapper keeps the server's writer private.
@@ -85,6 +90,9 @@ func setDeadline[T any](w http.ResponseWriter, set func(T, time.Time) error, dea
 // Abort pauses before it ends a stream, so release the key first.
 func Abort(w http.ResponseWriter, r *http.Request) bool {
 	linger(w, r)
+	if ServesAnother(w, r) {
+		return true
+	}
 	reached := FailWrites(w)
 
 	// In HTTP/1.0, closing the connection is the normal end of a response.
@@ -105,9 +113,9 @@ func reset(w http.ResponseWriter, r *http.Request) (reached bool) {
 	}
 
 	// If a hijack overlaps the end of the response, net/http gives one buffer to two later responses.
-	// The response is a second sign of net/http, because middleware can replace the whole context.
 	resp := findResponse(w)
-	if OnSecondGoroutine(r) || (resp.found() && !onServerGoroutine()) {
+	onNetHTTP := resp.found() || servedByNetHTTP(r) // Middleware can hide either sign.
+	if onNetHTTP && !onServerGoroutine() {
 		return resetWithoutHijack(w, r, resp)
 	}
 
@@ -125,28 +133,29 @@ func resetWithoutHijack(w http.ResponseWriter, r *http.Request, resp serverRespo
 	if conn == nil {
 		return false
 	}
-	if resp.finished() || resp.hijacked() {
+	if resp.belongsToAnother(r) || resp.finished() || resp.hijacked() {
 		return true
 	}
 
 	if r.Context().Err() != nil && HidesConnection(w) {
-		if timedOut := probeTimeout(w); timedOut {
-			return true // The client gets the response of the middleware.
+		err := writeEmptyError(w)
+		if errors.Is(err, http.ErrHandlerTimeout) && !resp.showsSuccess() {
+			return true // The client gets the error response of the middleware.
 		}
 	}
 
-	if !resp.finished() { // The probe can have waited for the middleware.
+	if !resp.finished() { // The write can have waited for the middleware.
 		closeWithReset(conn)
 	}
 	return true
 }
 
-// probeTimeout reports whether the writer of timeout middleware rejects writes, because that middleware
-// has sent its own response.
-func probeTimeout(w http.ResponseWriter) (timedOut bool) {
+// writeEmptyError writes a 500 without a body. Timeout middleware rejects that write after it has
+// sent its own response.
+func writeEmptyError(w http.ResponseWriter) error {
 	w.WriteHeader(http.StatusInternalServerError) // Otherwise the write could set the status 200.
 	_, err := w.Write(nil)
-	return errors.Is(err, http.ErrHandlerTimeout)
+	return err
 }
 
 func closeWithReset(conn net.Conn) {

@@ -18,9 +18,10 @@ import (
 
 // OnSecondGoroutine reports whether net/http serves r on another goroutine than the caller's, and can
 // therefore finish the response at any moment. It reads the stack, so call it only after a failure.
-func OnSecondGoroutine(r *http.Request) bool {
-	servedByNetHTTP := r.Context().Value(http.ServerContextKey) != nil && r.ProtoMajor <= 2
-	return servedByNetHTTP && !onServerGoroutine()
+func OnSecondGoroutine(r *http.Request) bool { return servedByNetHTTP(r) && !onServerGoroutine() }
+
+func servedByNetHTTP(r *http.Request) bool {
+	return r.Context().Value(http.ServerContextKey) != nil && r.ProtoMajor <= 2
 }
 
 // onServerGoroutine reports whether net/http has called its handler on the caller's goroutine.
@@ -62,13 +63,13 @@ func findResponse(w http.ResponseWriter) serverResponse {
 
 // A search looks for a serverResponse behind wrappers. It must not allocate, because it precedes each flush.
 type search struct {
-	stopsAtWriter bool // whether the search finds nothing behind a [Writer]
-	visited       int  // number of wrappers so far
+	stopsAtHooks bool // whether the search finds nothing behind a [Writer] that has hooks
+	visited      int  // number of wrappers so far
 }
 
 func (s *search) behind(w http.ResponseWriter) serverResponse {
 	for range maxDepth {
-		if _, own := w.(*Writer); own && s.stopsAtWriter {
+		if own, ok := w.(*Writer); ok && s.stopsAtHooks && own.hasHooks() {
 			return serverResponse{}
 		}
 		inner := unwrap(w)
@@ -116,6 +117,18 @@ func mayHoldWriter(f reflect.StructField) bool {
 
 func (resp serverResponse) found() bool { return resp.fields.IsValid() }
 
+// belongsToAnother reports whether r has ended, and resp is the response to another request. A wrapper
+// from a pool, such as gin's, leads to such a response after timeout middleware has returned.
+func (resp serverResponse) belongsToAnother(r *http.Request) bool {
+	if !resp.found() || r.Context().Err() == nil {
+		return false
+	}
+
+	// Proto is a part of the request line, so only the copies of one request share its memory.
+	proto := value[string](resp.field("req", "Proto"))
+	return unsafe.StringData(proto) != unsafe.StringData(r.Proto) && !onServerGoroutine()
+}
+
 // finished reports whether the outermost handler has returned. net/http can still be sending the response.
 func (resp serverResponse) finished() bool {
 	done := address[atomic.Bool](resp.field("handlerDone"))
@@ -131,6 +144,11 @@ func (resp serverResponse) connectionIsReused() bool {
 func (resp serverResponse) hijacked() bool  { return value[bool](resp.field("conn", "hijackedv")) }
 func (resp serverResponse) hasStatus() bool { return value[bool](resp.field("wroteHeader")) }
 func (resp serverResponse) conn() net.Conn  { return value[net.Conn](resp.field("conn", "rwc")) }
+
+// showsSuccess reports whether net/http has received a status that is not an error.
+func (resp serverResponse) showsSuccess() bool {
+	return resp.hasStatus() && value[int](resp.field("status")) < http.StatusBadRequest
+}
 
 // unsent reports whether the response is running, and net/http has sent no byte of it.
 func (resp serverResponse) unsent() bool {

@@ -41,7 +41,7 @@ func TestResponseShowsItsProgress(t *testing.T) {
 
 		_, _ = w.Write(make([]byte, 3000)) // overflows the first buffer
 		assert.True(t, resp.unsent())
-		assert.True(t, resp.hasStatus())
+		assert.True(t, resp.showsSuccess())
 
 		w.(http.Flusher).Flush()
 		assert.False(t, resp.unsent())
@@ -56,16 +56,22 @@ func TestResponseShowsItsProgress(t *testing.T) {
 
 func TestResponseShowsItsEnd(t *testing.T) {
 	var resp serverResponse
-	first := func(w http.ResponseWriter, _ *http.Request) {
-		resp = exposedResponse(w)
+	var request *http.Request
+	first := func(w http.ResponseWriter, r *http.Request) {
+		resp, request = exposedResponse(w), r.Clone(r.Context())
+		w.WriteHeader(http.StatusServiceUnavailable)
 		assert.False(t, resp.finished())
 		assert.False(t, resp.connectionIsReused())
 	}
-	second := func(http.ResponseWriter, *http.Request) {
-		assert.True(t, resp.finished())
-		assert.True(t, resp.connectionIsReused())
-	}
+	var next serverResponse
+	second := func(w http.ResponseWriter, _ *http.Request) { next = exposedResponse(w) }
 	serveInTurn(t, false, first, second)
+
+	assert.True(t, resp.finished())
+	assert.True(t, resp.connectionIsReused())
+	assert.False(t, resp.showsSuccess())
+	assert.False(t, resp.belongsToAnother(request))
+	assert.True(t, next.belongsToAnother(request))
 }
 
 func TestSecondGoroutineIsRecognized(t *testing.T) {
