@@ -6,6 +6,7 @@ package middleware
 import (
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/reqlock/reqlock/internal/base"
 )
@@ -29,6 +30,13 @@ func (req *request) hasWindow() bool {
 	return req.guard.preset.Window > 0 && req.entry != nil && !req.entry.Keyed
 }
 
+// startWindow excludes the caller and fingerprint functions from the wait, as bufferBody excludes the upload.
+func (req *request) startWindow() {
+	if req.hasWindow() {
+		req.arrived = time.Now()
+	}
+}
+
 // checkClaimInWindow rejects a request that needed the whole window to claim its record, as during an
 // outage. The record of an equal request may have expired in that time.
 func (req *request) checkClaimInWindow() error {
@@ -49,7 +57,7 @@ func (req *request) checkClaimInWindow() error {
 }
 
 // avoidRetryAfterWindow adjusts the outcome of a request that found its key busy, because many clients
-// retry after a 429.
+// retry after a 429. It replays the first response if that exists by now, and otherwise limits Retry-After.
 func (req *request) avoidRetryAfterWindow(out outcome) outcome {
 	keyWasBusy := out.deniedAs(Busy) || out.deniedAs(QueueFull)
 	if !req.hasWindow() || !keyWasBusy || out.ran {

@@ -22,7 +22,10 @@ type DoubleClickConfig struct {
 	User, Resource keyfuncs.Func
 
 	// Window is the time after a response in which an equal request counts as a duplicate. The
-	// default is ten seconds, and the minimum is 100 ms.
+	// duplicate's whole body must arrive within this time. The default is ten seconds.
+	//
+	// The minimum of 100 ms suits only tests. Retry-After is at least a second, so with less than two
+	// seconds, a client's retry after 429 can miss the window and run.
 	Window time.Duration
 
 	// Store is the Locker whose store holds the records. The default is the guard's Locker.
@@ -47,6 +50,7 @@ const (
 //   - Cookies are not replayed, so the preset does not suit a login.
 //   - After a crash, a timeout, a 5xx or an outage of the store, the duplicate can run. If clients can
 //     send an Idempotency-Key, [Payments] is safer.
+//   - On the Locker of WithFallback, nothing is recorded, so each duplicate runs.
 //   - If the preset replaces your own guard with [replay.WithUnkeyed], fingerprints change. A duplicate
 //     can then run again during that deployment.
 //

@@ -346,6 +346,20 @@ func TestDoubleClickDebitsNothingWithoutItsRecords(t *testing.T) {
 	})
 }
 
+func TestDoubleClickDoesNotCountASlowUserFunctionAsAWait(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		config := withdrawals
+		config.User = func(r *http.Request) (string, error) {
+			time.Sleep(2 * time.Second)
+			return user(r)
+		}
+		b := startLocalBank(t, config)
+
+		b.begin(0, "9s")
+		assert.Equal(t, "debit 2", b.click(1, "5").Body.String())
+	})
+}
+
 func TestDoubleClickCanWaitForASlotBeyondTheWindow(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		pool, err := slots.New(memlock.New(), slots.Config{Name: "bank", Size: 1})
