@@ -19,8 +19,10 @@ import (
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
 
-// maxRequest adds a minute for the upload, and for the waits for the key and for a slot.
-const maxRequest = maxAnswer + time.Minute
+const (
+	maxUpload  = time.Minute
+	maxRequest = maxAnswer + time.Minute // The extra minute covers the waits for the key and for a slot.
+)
 
 func main() {
 	gin.SetMode(gin.ReleaseMode)
@@ -69,7 +71,7 @@ func serve(addr string, handler http.Handler) error {
 	}
 
 	// WriteTimeout disconnects a silent client, which would keep its answer in memory and block Shutdown.
-	srv := &http.Server{Handler: handler, ReadTimeout: time.Minute, WriteTimeout: maxRequest}
+	srv := &http.Server{Handler: handler, ReadTimeout: maxUpload, WriteTimeout: maxUpload + maxRequest}
 	signalled, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 
