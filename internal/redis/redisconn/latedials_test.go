@@ -84,7 +84,7 @@ func TestLateConnectionIsClosedAfterFiveSecondsWithoutASuccessfulDial(t *testing
 				e := openEndpoint(t, link.Options())
 				require.NoError(t, setOnNewConnection(t, e))
 				link.Cut()
-				time.Sleep(time.Hour) // Time without a dial is no outage.
+				time.Sleep(time.Hour) // Idle time after a successful dial is no outage.
 
 				link.Silence()
 				time.AfterFunc(outage, link.Resume)
