@@ -253,6 +253,48 @@ func TestLateResumeSetsNoDeadlineForTheNextRequest(t *testing.T) {
 	})
 }
 
+// A stalledWriter blocks each write until it gets a deadline.
+type stalledWriter struct {
+	*httptest.ResponseRecorder
+	server  http.ResponseWriter
+	stalled context.Context
+	unblock context.CancelFunc
+}
+
+func (w stalledWriter) Unwrap() http.ResponseWriter { return w.server }
+
+func (w stalledWriter) SetWriteDeadline(time.Time) error {
+	w.unblock()
+	return nil
+}
+
+func (w stalledWriter) Write([]byte) (int, error) {
+	<-w.stalled.Done()
+	return 0, io.ErrClosedPipe
+}
+
+func TestStalledFollowerIsUnblockedAfterTheMiddlewareHasReturned(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		defer time.Sleep(time.Hour)
+		route := recoverAll(wrap(newGuard(t, memlock.New(), middleware.WithJoin(join.New(nil))), slowStream))
+		go fetch(serve(t, http1, route))
+		synctest.Wait()
+
+		stalled, unblock := context.WithCancel(t.Context())
+		defer unblock()
+		follower, cancel := context.WithCancel(t.Context())
+		fetch(serve(t, http1, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("Connection", "close") // A stalled connection serves no next request either.
+			go route.ServeHTTP(stalledWriter{httptest.NewRecorder(), w, stalled, unblock}, r.WithContext(follower))
+			synctest.Wait()
+		})))
+
+		cancel()
+		time.Sleep(time.Second)
+		assert.Error(t, stalled.Err())
+	})
+}
+
 // net/http cannot send the middleware's response while the handler waits for the body.
 func TestMaxHoldEndsAStalledUploadAfterATimeout(t *testing.T) {
 	t.Parallel()
