@@ -175,7 +175,7 @@ func TestBufferedResponseCountsAsWrittenUnderMaxHold(t *testing.T) {
 	assert.Equal(t, `"invalid"`, send(t, sitetest.Serve(t, router, false), http.MethodPost).Text)
 }
 
-// A firstStatusWriter ignores every status after the first one, as gin-contrib/timeout does.
+// A firstStatusWriter ignores every status after the first one, as gin-contrib/timeout 1.1.0 does.
 type firstStatusWriter struct {
 	gin.ResponseWriter
 	first sync.Once

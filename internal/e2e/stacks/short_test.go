@@ -202,13 +202,8 @@ var acceptedDifferences = []difference{
 	{wrongEnding, func(c shortCase) bool {
 		return c.stack == ginInnerGzip && (!c.handler.hasBody || c.handler.status >= 400)
 	}},
-	// gin-contrib/timeout 1.1.0 keeps the handler's status for the denial. It also hides the denial from
-	// error middleware, which adds a second body.
-	{wrongEnding, func(c shortCase) bool { return c.stack == ginTimeout && c.isStopped() && !c.handler.hasBody }},
-	// It also keeps a redirect for gin.Recovery to send, as it does without a guard.
-	{falseSuccess, func(c shortCase) bool {
-		return c.stack == ginTimeout && c.ending == abortsAfter && c.guard.keyed && c.handler.status == http.StatusSeeOther
-	}},
+	// gin-contrib/timeout hides the denial from error middleware, which adds a second body.
+	{wrongEnding, func(c shortCase) bool { return c.stack == ginTimeout && c.isStopped() && c.handler.name == "c.Error" }},
 	// Behind a buffer, gin's writer reports no body. See "Rare cases" in docs/reference/routers.md.
 	{wrongEnding, bufferHidesBody},
 	{falseSuccess, func(c shortCase) bool { return bufferHidesBody(c) && c.stack == ginTimeout && c.isStopped() }},

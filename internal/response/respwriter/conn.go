@@ -236,6 +236,11 @@ func chain(w http.ResponseWriter, next func(http.ResponseWriter) http.ResponseWr
 	}
 }
 
+// Wrapped yields the writers behind w, except private ones and this package's own.
+func Wrapped(w http.ResponseWriter) iter.Seq[http.ResponseWriter] {
+	return chain(unwrapOrField(w), unwrapOrField)
+}
+
 // innermost returns the server's writer, or the wrapper that hides it.
 func innermost(w http.ResponseWriter) http.ResponseWriter {
 	writers := slices.Collect(chain(w, unwrapOrField))
