@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"os/exec"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -41,7 +42,7 @@ func TestBystandersGetOnlyTheirOwnResponses(t *testing.T) {
 				l.run(rounds)
 				assert.NotContains(t, pod.Output(), "panic")
 				assert.NotZero(t, l.timeouts.Load())
-				t.Logf("%d rounds: %d timeouts, after which %d next requests failed", rounds, l.timeouts.Load(), l.nextFailed.Load())
+				t.Logf("after %d timeouts, %d next requests failed and %d got a denial", l.timeouts.Load(), l.nextFailed.Load(), l.nextDenied.Load())
 			})
 		}
 	}
@@ -61,7 +62,8 @@ type load struct {
 	url, route string
 
 	timeouts   atomic.Int64
-	nextFailed atomic.Int64 // requests that failed on the connection of a timeout; see architecture.md
+	nextFailed atomic.Int64
+	nextDenied atomic.Int64
 }
 
 func (l *load) run(rounds int64) {
@@ -79,7 +81,7 @@ func (l *load) run(rounds int64) {
 					patience = time.Duration(random.Int64N(int64(timeout)))
 				}
 				l.pay(payer, fmt.Sprint("payer ", round/2), patience) // Two rounds are duplicates.
-				assert.NoError(l.t, l.echo(bystander, fmt.Sprint("bystander ", round)))
+				l.checkBystander(bystander, fmt.Sprint("bystander ", round))
 			}
 		})
 	}
@@ -108,17 +110,30 @@ func (l *load) pay(client *http.Client, user string, patience time.Duration) {
 
 	if got.StatusCode == http.StatusServiceUnavailable {
 		l.timeouts.Add(1)
-		if err := l.echo(client, "next after "+user); err != nil {
-			l.nextFailed.Add(1)
-		}
+		l.checkNextRequest(client, "next after "+user)
 	}
 }
 
-// echo checks that a response belongs to user, if one arrives.
-func (l *load) echo(client *http.Client, user string) error {
-	got := sitetest.Post(client, l.url+"/echo", sitetest.Set("X-User", user))
-	if got.Err == nil {
+func (l *load) checkBystander(client *http.Client, user string) {
+	got := l.echo(client, user)
+	assert.NoError(l.t, got.Err)
+	assert.Equal(l.t, bodyFor(user), got.Text)
+}
+
+// checkNextRequest uses the connection of a timeout. That request must never get a handler's output,
+// but "A second goroutine" in architecture.md allows it to fail or to get a denial.
+func (l *load) checkNextRequest(client *http.Client, user string) {
+	got := l.echo(client, user)
+	switch {
+	case got.Err != nil:
+		l.nextFailed.Add(1)
+	case strings.Contains(got.Text, `"reason":"failed"`):
+		l.nextDenied.Add(1)
+	default:
 		assert.Equal(l.t, bodyFor(user), got.Text)
 	}
-	return got.Err
+}
+
+func (l *load) echo(client *http.Client, user string) sitetest.Answer {
+	return sitetest.Post(client, l.url+"/echo", sitetest.Set("X-User", user))
 }
