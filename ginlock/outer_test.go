@@ -212,3 +212,26 @@ func TestOuterGuardRecordsTheDefaultStatusOfAnInnerGuard(t *testing.T) {
 	assert.Equal(t, http.StatusOK, retry.StatusCode)
 	assert.Equal(t, "true", retry.Header.Get(replay.ReplayedHeader))
 }
+
+// A droppingWriter never passes a status on, like the writer of timeout middleware after its timeout.
+type droppingWriter struct{ gin.ResponseWriter }
+
+func (droppingWriter) WriteHeader(int) {}
+
+func TestAbortAfterATimeoutLeavesGinsPooledWriterAlone(t *testing.T) {
+	ctx, timeOut := context.WithCancel(t.Context())
+	defer timeOut()
+	timeoutMiddleware := func(c *gin.Context) {
+		pooled := c.Writer
+		c.Writer = droppingWriter{pooled}
+		assert.PanicsWithValue(t, http.ErrAbortHandler, c.Next)
+		assert.Equal(t, http.StatusOK, pooled.Status())
+	}
+
+	router := gin.New()
+	router.POST("/", timeoutMiddleware, ginlock.New(memlock.New(), keyfuncs.Const("order")), func(*gin.Context) {
+		timeOut()
+		panic(http.ErrAbortHandler)
+	})
+	router.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodPost, "/", nil))
+}

@@ -117,6 +117,19 @@ func TestRollbackAfterATimeoutBreaksASuccessThatHasBegun(t *testing.T) {
 	})
 }
 
+func TestRollbackOfARebuiltRequestIsAborted(t *testing.T) {
+	eachTimeoutKind(t, func(t *testing.T, kind sitetest.TimeoutKind) {
+		route := wrap(newGuard(t, memlock.New()), steps(writes("paid"), sleeps(2*time.Second), aborts))
+		rebuild := func(w http.ResponseWriter, r *http.Request) {
+			ctx, cancel := context.WithTimeout(r.Context(), time.Second)
+			defer cancel()
+			route.ServeHTTP(w, request(t, http.MethodPost, "/").WithContext(ctx))
+		}
+
+		assert.Error(t, fetch(serve(t, http1, sitetest.Timeout(kind, outerTimeout, steps(rebuild)))).Err)
+	})
+}
+
 // gin and gzhttp take their writers from a pool.
 func TestLateAbortLeavesTheNextUserOfAPooledWriterAlone(t *testing.T) {
 	eachTimeoutKind(t, func(t *testing.T, kind sitetest.TimeoutKind) {

@@ -124,9 +124,18 @@ func (resp serverResponse) belongsToAnother(r *http.Request) bool {
 		return false
 	}
 
-	// Proto is a part of the request line, so only the copies of one request share its memory.
-	proto := value[string](resp.field("req", "Proto"))
-	return unsafe.StringData(proto) != unsafe.StringData(r.Proto) && !onServerGoroutine()
+	if r.RequestURI == "" { // Middleware has built a new request, which cannot be compared.
+		return false
+	}
+
+	// Both fields are parts of the request line, so only the copies of one request share their memory.
+	sameRequest := resp.sharesMemory("Proto", r.Proto) || resp.sharesMemory("RequestURI", r.RequestURI)
+	return !sameRequest && !onServerGoroutine()
+}
+
+// sharesMemory reports whether s has the address of a field of the response's request.
+func (resp serverResponse) sharesMemory(field, s string) bool {
+	return unsafe.StringData(value[string](resp.field("req", field))) == unsafe.StringData(s)
 }
 
 // finished reports whether the outermost handler has returned. net/http can still be sending the response.
