@@ -181,3 +181,11 @@ test("a program for 0.17.0", async (t) => {
     assert.deepEqual([value, requests.length], [422, 1]);
   });
 });
+
+test("a program for 0.18.0", async (t) => {
+  await t.test("a withdrawal that gets 402 is sent once", async (t) => {
+    const withdraw = async (client) => (await client.fetch(`${site}/withdrawals`, post)).status;
+    const { value, requests } = await simulate(t, [json(402, { error: "balance too low" })], withdraw, { idempotent: true });
+    assert.deepEqual([value, requests.length], [402, 1]);
+  });
+});
