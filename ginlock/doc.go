@@ -6,8 +6,11 @@
 // [New]:
 //
 //	key := keyfuncs.Join(ginlock.Value("userID"), keyfuncs.PathValue("session"))
-//	chats := router.Group("/sessions/:session", auth)
-//	chats.POST("/messages", ginlock.New(locks, key, middleware.WithWait(3*time.Second)), chat)
+//	guarded := ginlock.New(locks, key, middleware.WithDetach(time.Minute))
+//	router.Use(ginlock.QuietAborts())
+//	router.POST("/sessions/:session/messages", authenticate, guarded, saveMessage)
+//
+// The page of [github.com/reqlock/reqlock] shows how to create the Locker, and how to shut down.
 //
 // The middleware works on a route, on a group, and with router.NoRoute, NoMethod and Use. A
 // request that matches no route bypasses a guard from router.Use, which warns if a handler serves

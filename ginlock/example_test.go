@@ -26,7 +26,7 @@ func ExampleNew() {
 	router := gin.New()
 	router.Use(gin.Recovery(), ginlock.QuietAborts())
 	chats := router.Group("/sessions/:session", auth)
-	chats.POST("/messages", ginlock.New(locks, key, middleware.WithWait(3*time.Second)), func(c *gin.Context) {
+	chats.POST("/messages", ginlock.New(locks, key, middleware.WithDetach(time.Minute)), func(c *gin.Context) {
 		lease, _ := lock.From(c.Request.Context())
 		c.String(http.StatusOK, "this request holds %s", lease.Key())
 	})
@@ -67,7 +67,8 @@ func ExampleNew_join() {
 func ExampleStop() {
 	// The key has the user, so users can stop only their own requests.
 	key := keyfuncs.Join(ginlock.Value("userID"), keyfuncs.PathValue("session"))
-	guard, err := middleware.NewGuard(memlock.New(), key)
+	guard, err := middleware.NewGuard(memlock.New(), key,
+		middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -17,16 +17,17 @@ import (
 func ExampleNew() {
 	locks := memlock.New() // or redsynclock.New, to exclude other processes too
 
-	chat := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	saveMessage := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		lease, _ := lock.From(r.Context())
 		fmt.Fprintf(w, "this request holds %s\n", lease.Key())
 	})
-	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
-	guarded := httplock.New(locks, key, middleware.WithWait(3*time.Second))
+	user := keyfuncs.Header("X-User-ID") // only if your gateway sets this header
+	key := keyfuncs.Join(user, keyfuncs.PathValue("session"))
+	guarded := httplock.New(locks, key, middleware.WithDetach(time.Minute))
 
 	// Wrap the handler and not the mux, because the mux sets {session}.
 	mux := http.NewServeMux()
-	mux.Handle("POST /sessions/{session}/messages", guarded(chat))
+	mux.Handle("POST /sessions/{session}/messages", guarded(saveMessage))
 
 	r := httptest.NewRequest(http.MethodPost, "/sessions/s1/messages", nil)
 	r.Header.Set("X-User-ID", "u1")
@@ -39,8 +40,10 @@ func ExampleNew() {
 // One Guard serves the guarded route and its stop route.
 func ExampleWrap() {
 	// The key has the user, so users can stop only their own requests.
-	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
-	guard, err := middleware.NewGuard(memlock.New(), key)
+	user := keyfuncs.Header("X-User-ID") // only if your gateway sets this header
+	key := keyfuncs.Join(user, keyfuncs.PathValue("session"))
+	guard, err := middleware.NewGuard(memlock.New(), key,
+		middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 	if err != nil {
 		fmt.Println(err) // every problem with the arguments
 		return

@@ -5,10 +5,12 @@
 // [github.com/reqlock/reqlock/middleware/preset] and pass it to [Wrap]. For a plain lock, use
 // [New]:
 //
-//	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
-//	guarded := httplock.New(locks, key, middleware.WithWait(3*time.Second))
-//	mux.Handle("POST /sessions/{session}/messages", guarded(chat))
+//	user := keyfuncs.Header("X-User-ID") // only if your gateway sets this header
+//	key := keyfuncs.Join(user, keyfuncs.PathValue("session"))
+//	guarded := httplock.New(locks, key, middleware.WithDetach(time.Minute))
+//	mux.Handle("POST /sessions/{session}/messages", guarded(saveMessage))
 //
+// The page of [github.com/reqlock/reqlock] shows how to create the Locker, and how to shut down.
 // Package [middleware] describes the options, the stages of a request, and the position of the
 // guard among other middleware.
 package httplock
@@ -22,8 +24,18 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// New returns middleware with a new [middleware.Guard]. If [middleware.NewGuard] returns an
-// error, New panics with that error, which lists every invalid argument.
+// New returns middleware that runs one request at a time for each key. By default, a request waits
+// up to three seconds for its key, and then gets 429. During an outage, it gets 503.
+//
+// A disconnect cancels the handler's context, and a double click causes a disconnect. If the handler
+// must not stop between two writes, pass [middleware.WithDetach]. The second click runs after the
+// first, so the handler must check whether the work is done. To remove duplicates instead, use
+// [github.com/reqlock/reqlock/middleware/preset].
+//
+// If the handler streams, or if many users share the key, pass [middleware.WithMaxHold]. With a
+// shared key, also pass [middleware.WithBufferedBody]. Otherwise one stalled client can keep the key.
+//
+// New panics with the error of [middleware.NewGuard] if an argument is invalid.
 func New(l lock.Locker, key keyfuncs.Func, opts ...middleware.Option) func(http.Handler) http.Handler {
 	g, err := middleware.NewGuard(l, key, opts...)
 	if err != nil {

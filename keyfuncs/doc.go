@@ -30,12 +30,29 @@
 //
 // Take the user from your authentication, so that the client cannot choose it. Use a context value,
 // or a header that your gateway sets and removes from incoming requests. The value must stay the
-// same, like a JWT's claim "sub". A token or an IP address changes. If one user ID can occur in
-// several tenants, use Join(tenant, user) as the user, or one tenant can get another's response.
+// same, like a JWT's claim "sub". A token or an IP address changes. With gin, use ginlock.Value.
+// With net/http, write a Func:
+//
+//	user := func(r *http.Request) (string, error) {
+//		id, _ := r.Context().Value(userIDKey{}).(string) // set by your authentication
+//		return id, nil
+//	}
 //
 // With [Const], [Host] or [Pattern] alone, all users share one lock. That suits only a quick handler
 // for something that they all change, such as the stock of a small shop. A shared key also needs
 // [options that limit stalled clients].
+//
+// # Tenants
+//
+// If one user ID can occur in several tenants, join the tenant to the user. Otherwise one tenant can
+// get another's response. Do the same for each ID that repeats across tenants. A nested Join gives
+// another key than a flat one, so nest in the same way on every route and job:
+//
+//	user := keyfuncs.Join(tenant, userID)
+//	payer := keyfuncs.Join(keyfuncs.Const("user"), user)
+//	payee := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Join(tenant, payeeID))
+//
+// A job then locks Key("user", Key(tenant, id)).
 //
 // # Writing a Func
 //

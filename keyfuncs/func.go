@@ -267,9 +267,17 @@ func (e noneOf) Error() string {
 // changes two things, such as a transfer. Two nested guards with the same Locker, first on the
 // outside, then lock both keys in the same order for every request, and cannot deadlock:
 //
+//	transfers := keyfuncs.Join(keyfuncs.Const("transfer"), user)
+//	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: transfers})
+//	if err != nil {
+//		return err
+//	}
 //	first, second := keyfuncs.Sorted(payer, payee)
-//	lockFirst := ginlock.New(locks, first, middleware.WithDetach(time.Minute), middleware.WithMaxHold(time.Minute))
-//	router.POST("/transfers", lockFirst, ginlock.New(locks, second), transfer)
+//	router.POST("/transfers", authenticate, ginlock.Wrap(guard),
+//		ginlock.New(locks, first), ginlock.New(locks, second), transfer)
+//
+// Without the preset, a double click or a retry would transfer twice. The preset's key must differ
+// from both sorted keys. The handler must change both balances in one transaction.
 //
 // a and b need the same prefix and spelling, so that one account always has one key. If the keys
 // are equal, the inner guard uses the outer guard's lease. If a or b fails, both functions fail, so

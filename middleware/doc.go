@@ -1,17 +1,17 @@
 // Package middleware guards HTTP handlers with a lock. A [Guard] derives a key from each
 // request, holds that key while the handler runs, and always releases it:
 //
-//	locks, err := redsynclock.New(rdb)
-//	if err != nil {
-//		return err
-//	}
-//	defer locks.Close()
 //	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
-//	guard, err := middleware.NewGuard(locks, key, middleware.WithDetach(time.Minute)) // A disconnect does not cancel the payment.
+//	guard, err := middleware.NewGuard(locks, key, middleware.WithDetach(time.Minute))
 //	if err != nil {
 //		return err
 //	}
-//	mux.Handle("POST /orders/{order}/pay", httplock.Wrap(guard)(pay)) // with gin: ginlock.Wrap(guard)
+//	guarded := httplock.Wrap(guard) // with gin: ginlock.Wrap(guard)
+//	mux.Handle("POST /orders/{order}/ship", guarded(shipUnlessShipped))
+//
+// [WithDetach] keeps a disconnect from stopping the handler halfway. A second click runs after the
+// first, so the handler must check whether the work is done. The page of
+// [github.com/reqlock/reqlock] shows how to create the Locker, and how to shut down.
 //
 // For a chat, a payment, a double click or a webhook, start with package
 // [github.com/reqlock/reqlock/middleware/preset], which builds a complete Guard. The manual starts
@@ -31,6 +31,23 @@
 //   - Outages: [WithOutageWait], [WithFallback].
 //   - Memory: [WithMaxBody], [WithBodyMemory], [WithResponseMemory].
 //   - Responses and events: [WithDeny], [WithoutRoleHeader], [WithObserver], [WithRoute].
+//
+// # Placement
+//
+//   - If the key uses a path value, the guard MUST run after the router has matched
+//     the request. With gin, that includes router.Use. With a ServeMux, wrap the
+//     route's handler and not the mux.
+//   - One guard can cover several routes, but it SHOULD NOT cover routes that only
+//     read, because those requests would wait for the lock or interrupt its holder.
+//     A route that calls [Guard.Stop] or [Guard.Interrupt] MUST NOT be guarded.
+//   - It MUST come after authentication if the key names the user.
+//   - It MUST come before middleware that loads the guarded data or begins a transaction.
+//     Otherwise the next request can read the data before the commit.
+//   - It SHOULD come before middleware that reads the body without restoring it.
+//   - Nested guards with different keys MUST have the same order on every route.
+//
+// For the order of other middleware, see
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/routers.md.
 //
 // # Stages of a request
 //
@@ -64,21 +81,6 @@
 // was hijacked. The guard also delivers a complete JSON object or array that the handler began after
 // the cancellation, with a 2xx status and without a flush, unless the cause was a Stop or an
 // interrupt. A panic with [http.ErrAbortHandler] aborts even a whole response.
-//
-// # Placement
-//
-//   - If the key uses a path value, the guard MUST run after the router has matched
-//     the request. With gin, that includes router.Use. With a ServeMux, wrap the
-//     route's handler and not the mux.
-//   - One guard can cover several routes, but it SHOULD NOT cover routes that only
-//     read, because those requests would wait for the lock or interrupt its holder.
-//     A route that calls [Guard.Stop] or [Guard.Interrupt] MUST NOT be guarded.
-//   - It MUST come after authentication if the key names the user.
-//   - It SHOULD come before middleware that reads the body without restoring it.
-//   - Nested guards with different keys MUST have the same order on every route.
-//
-// For the order of other middleware, see
-// https://github.com/reqlock/reqlock/blob/main/docs/reference/routers.md.
 //
 // # Nested guards
 //

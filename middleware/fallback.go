@@ -34,6 +34,9 @@ import (
 // The fallback does not rescue a lease of the guard's own Locker. If that lease
 // cannot be renewed within its TTL, the handler's context is cancelled.
 // [lock.FallbackBegan], [lock.FallbackEnded] and [lock.Acquired] report its use.
+//
+// On the fallback, nothing is recorded, so a retry runs again. Do not give a payment a fallback. A
+// preset with this option also needs [WithDetach].
 func WithFallback(l lock.Locker) Option {
 	return base.Option(required("WithFallback: the lock.Locker", l), func(c *config) { c.fallbackLocks = l })
 }

@@ -37,6 +37,14 @@ type Guard struct {
 // NewGuard returns a Guard that derives a key from each request and locks it in locks. Guards
 // that share a Locker also share its keys.
 //
+// By default, a request waits up to three seconds for its key, and then gets 429. During an outage,
+// it gets 503. A duplicate runs after the first request, so the handler must check whether the work
+// is done.
+//
+// A disconnect cancels the handler's context. If the handler must not stop between two writes, pass
+// [WithDetach]. If it streams, or if many users share the key, pass [WithMaxHold]. With a shared
+// key, also pass [WithBufferedBody].
+//
 // One Guard can serve any number of routes. It estimates Retry-After from the mean duration of
 // all its handlers, so give a much slower or faster route its own Guard.
 //

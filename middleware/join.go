@@ -54,8 +54,9 @@ func WithoutRoleHeader() Option {
 	return base.Option(nil, func(c *config) { c.noRole = true })
 }
 
-// A Sharer delivers one response to concurrent equal requests. Its methods must be
-// safe for concurrent use.
+// A Sharer delivers one response to concurrent equal requests. Applications get one from
+// [github.com/reqlock/reqlock/middleware/join.For], and do not call its methods.
+// The methods must be safe for concurrent use.
 type Sharer interface {
 	// Across reports whether requests can follow a leader in another process. If so,
 	// the guard sets Work in [lock.Options].

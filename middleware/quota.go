@@ -32,7 +32,9 @@ func WithQuota(b Budget) Option {
 	})
 }
 
-// A Budget limits what requests spend. It must be safe for concurrent use.
+// A Budget limits what requests spend. Applications get one from
+// [github.com/reqlock/reqlock/middleware/quota.For], and do not call Plan.
+// A Budget must be safe for concurrent use.
 type Budget interface {
 	// Plan returns the Spending of r, or nil if no limit applies. Plan may read r as a
 	// key function does. The guard treats an error like that of a key function, unless

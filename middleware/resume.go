@@ -38,8 +38,9 @@ func WithResume(r Resumer, caller keyfuncs.Func) Option {
 	})
 }
 
-// A Resumer logs event streams and serves them to clients that reconnect. Its methods must be
-// safe for concurrent use.
+// A Resumer logs event streams and serves them to clients that reconnect. Applications get one from
+// [github.com/reqlock/reqlock/middleware/resume.For], and do not call its methods.
+// The methods must be safe for concurrent use.
 type Resumer interface {
 	// Detach returns the time for which a handler continues without clients.
 	Detach() time.Duration

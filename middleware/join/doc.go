@@ -1,4 +1,4 @@
-// Package join lets equal, concurrent requests share one response:
+// Package join lets equal, concurrent requests share one response.
 //
 //	sharer, err := join.For(locks)
 //	…

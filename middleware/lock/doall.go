@@ -17,6 +17,10 @@ const maxKeys = 1000
 // DoAll is like [Do] for a list of keys, such as the items of a cart. fn runs with all keys, or not
 // at all. DoAll releases the keys afterwards, also after a panic.
 //
+// The precautions of Do apply: load and commit inside fn, in one transaction, and pass a context from
+// [context.WithoutCancel] if SIGTERM must not stop fn. A repeated call runs fn again, so fn must
+// recognize work that is done. Build the keys from parsed IDs, because "42" and "042" are two keys.
+//
 // DoAll waits for the keys in sorted order, as [AcquireAll] and keyfuncs.Sorted do, and ignores
 // duplicates. o.Wait limits the total wait for other holders, but not the round trips to the store.
 // The other options apply to each key. With an empty list, fn runs without a lock. With more than

@@ -15,16 +15,19 @@ func ExampleDo() {
 	locks := memlock.New() // or any other Locker
 	ship := func(ctx context.Context) error {
 		return lock.Do(ctx, locks, "order:42", lock.Options{}, func(context.Context) error {
-			fmt.Println("shipped")
+			fmt.Println("shipped") // in production: load the order, and skip it if it is shipped
 			return nil
 		})
 	}
 
+	ctx := context.Background()      // in production: the job's context, which SIGTERM cancels
+	ctx = context.WithoutCancel(ctx) // SIGTERM must not stop a shipment halfway.
+
 	// This call acquires the key.
-	fmt.Println(ship(context.Background()))
+	fmt.Println(ship(ctx))
 
 	// This call runs under the lease of its caller.
-	fmt.Println(lock.Do(context.Background(), locks, "order:42", lock.Options{}, func(ctx context.Context) error {
+	fmt.Println(lock.Do(ctx, locks, "order:42", lock.Options{}, func(ctx context.Context) error {
 		fmt.Println("paid")
 		return ship(ctx)
 	}))
@@ -47,7 +50,7 @@ func ExampleDoAll() {
 	}
 
 	err := lock.DoAll(context.Background(), locks, keys, lock.Options{Wait: 3 * time.Second}, func(context.Context) error {
-		fmt.Println("ordered", cart) // Load, check and commit the stock here.
+		fmt.Println("ordered", cart) // Load, check and commit the stock here, in one transaction.
 		return nil
 	})
 	fmt.Println(err)

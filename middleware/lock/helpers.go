@@ -15,7 +15,8 @@ import (
 //
 // The leases are returned in sorted order. Each lease's context is a child of the previous one,
 // so the last context is cancelled when any lease ends. Run the work with the last context, and
-// release every lease.
+// release every lease. Here, from and to are keys from keyfuncs.Key, and transfer writes in one
+// transaction, because a cancellation can stop it halfway:
 //
 //	leases, err := lock.AcquireAll(ctx, locks, []string{from, to}, lock.Options{Wait: time.Second})
 //	if err != nil {

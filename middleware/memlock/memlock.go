@@ -2,8 +2,8 @@
 // one process. It does not exclude other processes.
 //
 //	locks := memlock.New()
-//	key := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Header("X-User-ID"))
-//	guarded := httplock.New(locks, key)
+//	key := keyfuncs.Join(keyfuncs.Const("user"), user)
+//	guarded := httplock.New(locks, key, middleware.WithDetach(time.Minute))
 //
 // The presets and the For constructors of join, replay, resume and quota accept this Locker,
 // and then keep their data in memory too.
@@ -67,7 +67,8 @@ func init() { builtin.Mark[*Locker]() }
 
 var _ lock.Locker = (*Locker)(nil)
 
-// New returns a Locker. Two Lockers do not share their locks.
+// New returns a Locker for one process. Two Lockers do not share their locks, so create one and pass
+// it to all guards. A service with several processes needs another Locker, such as redsynclock.
 func New() *Locker {
 	l := new(Locker)
 	stores.Provide(&l.storeProvider, stores.Memory, nil)

@@ -2,10 +2,49 @@
 // and scheduled jobs, where the same message or period can arrive several times.
 //
 //	runner, err := once.New(locks, "invoices", 7*24*time.Hour)
-//	…
-//	number, replayed, err := once.Do(ctx, runner, msg.ID, sendInvoice)
+//	if err != nil {
+//		return err
+//	}
+//	_, _, err = once.Do(context.WithoutCancel(ctx), runner, messageID, sendInvoice)
 //
-// Acknowledge the message if err is nil, and let the queue deliver it again otherwise.
+// Acknowledge the message if err is nil, and let the queue deliver it again otherwise. After
+// [ErrOutcomeUnknown], move the message to a dead-letter queue.
+//
+// If the function fails between two writes, the next call repeats the first write. WithoutCancel
+// keeps SIGTERM from causing such a failure. At shutdown, wait for [Do] before you close the Locker,
+// as [github.com/reqlock/reqlock] shows.
+//
+// # Scheduled jobs
+//
+// Use the period as the ID, and keep the records for at least two periods. Each run of this nightly
+// job also checks the previous night, because nothing else reports a missed period. [lock.Do] keeps
+// a slow run from overlapping the next period:
+//
+//	runner, err := once.New(locks, "reports", 7*24*time.Hour) // at start-up
+//	…
+//	now := time.Now().In(zone) // your scheduler's *time.Location, the same in all processes
+//	period := now.Format(time.DateOnly)
+//	previous := now.AddDate(0, 0, -1).Format(time.DateOnly)
+//
+//	ctx = context.WithoutCancel(ctx)
+//	return lock.Do(ctx, locks, "job:report", lock.Options{}, func(ctx context.Context) error {
+//		state, err := runner.State(ctx, previous)
+//		if err != nil {
+//			return err
+//		}
+//		if state != records.Complete {
+//			slog.Warn("a report is missing", "period", previous, "state", state)
+//		}
+//
+//		_, _, err = once.Do(ctx, runner, period, writeReport)
+//		return err
+//	})
+//
+// Nothing repeats a failed job for you. After any error except ErrOutcomeUnknown, call it again
+// later, also after [lock.ErrBusy]. If writeReport hangs, it blocks all later periods until the
+// process exits.
+//
+// # Unknown outcomes
 //
 // [Do] stores a claim before the function starts, and the result after it has returned. If the
 // process dies between the two, later calls return [ErrOutcomeUnknown] until an operator repairs

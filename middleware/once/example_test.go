@@ -17,11 +17,15 @@ func Example() {
 		log.Fatal(err)
 	}
 
+	sendInvoice := func(context.Context) (int, error) {
+		fmt.Println("sending the invoice")
+		return 1001, nil
+	}
+
+	ctx := context.Background() // in production: the consumer's context, which SIGTERM cancels
+
 	for range 2 { // The queue delivers the message twice.
-		number, replayed, err := once.Do(context.Background(), runner, "message-42", func(context.Context) (int, error) {
-			fmt.Println("sending the invoice")
-			return 1001, nil
-		})
+		number, replayed, err := once.Do(context.WithoutCancel(ctx), runner, "message-42", sendInvoice)
 		fmt.Println(number, replayed, err)
 	}
 	// Output:

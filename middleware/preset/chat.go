@@ -35,7 +35,29 @@ type ChatConfig struct {
 
 // Chat returns the guard for a route that streams the answer of a model. Each conversation has
 // one running answer. A double click shares that answer, a retry with the same Idempotency-Key
-// replays it, and a reload resumes it.
+// replays it, and a reload resumes it. A different message waits up to three seconds, and then
+// gets 429.
+//
+//	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
+//	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat},
+//		middleware.WithBufferedBody())
+//	if err != nil {
+//		return err
+//	}
+//	mux.Handle("POST /chats/{chat}/messages", authenticate(httplock.Wrap(guard)(answer)))
+//	mux.Handle("POST /chats/{chat}/stop", authenticate(http.HandlerFunc(guard.Stop)))
+//	mux.Handle("GET /chats/{chat}/stream", authenticate(http.HandlerFunc(guard.Resume)))
+//
+// A disconnect does not stop the model: the handler continues for up to five minutes without a
+// client. A stop button therefore needs the route of [middleware.Guard.Stop], which cancels the
+// request's context. Pass that context to the model. With gin, use ginlock.Stop and ginlock.Resume.
+//
+// The handler must set the Content-Type text/event-stream before its first write. If the model
+// fails during the stream, the handler must call panic(http.ErrAbortHandler). Otherwise half an
+// answer can look complete, and retries get that half.
+//
+// Without [middleware.WithBufferedBody], a request that has neither a Content-Length nor an
+// Idempotency-Key shares no answer. The package comment lists further precautions.
 //
 // The key is keyfuncs.Join(c.User, c.Session). Chat stands for these options, followed by opts:
 //
@@ -46,9 +68,6 @@ type ChatConfig struct {
 //	middleware.WithDeny(middleware.OpenAIErrors)
 //	middleware.WithMaxHold(time.Hour)
 //	middleware.WithOutageWait(5 * time.Second)
-//
-// Pass [middleware.WithBufferedBody] in opts. Otherwise a request without a Content-Length and
-// without an Idempotency-Key shares no answer.
 //
 // Only redislock.New shares a running answer between pods. With any other Locker except memlock,
 // Chat warns once. To accept that limit without a warning, pass your own WithJoin.

@@ -1,18 +1,23 @@
 package preset_test
 
 import (
+	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log"
 	"net/http"
 	"net/http/httptest"
+	"strconv"
 	"strings"
+	"sync"
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
+	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 func ExampleChat() {
@@ -24,13 +29,30 @@ func ExampleChat() {
 		log.Fatal(err)
 	}
 
-	answer := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	askModel := func(_ context.Context, send func(string)) error { // in production: the model's SDK
 		fmt.Println("calling the model")
+		send("Hello")
+		return nil
+	}
+	answer := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "text/event-stream")
-		fmt.Fprint(w, "data: Hello\n\n")
+		started := false
+		err := askModel(r.Context(), func(text string) { // The stop route cancels this context.
+			started = true
+			event, _ := json.Marshal(text) // A raw newline would break the event.
+			fmt.Fprintf(w, "data: %s\n\n", event)
+			_ = http.NewResponseController(w).Flush()
+		})
+
+		if err != nil && started {
+			panic(http.ErrAbortHandler) // Half an answer must not look complete.
+		}
+		if err != nil {
+			http.Error(w, "the model failed", http.StatusInternalServerError)
+		}
 	})
 
-	mux := http.NewServeMux()
+	mux := http.NewServeMux() // In production, authenticate all three routes.
 	mux.Handle("POST /chats/{chat}/messages", httplock.Wrap(guard)(answer))
 	mux.HandleFunc("GET /chats/{chat}/stream", guard.Resume)
 	mux.HandleFunc("POST /chats/{chat}/stop", guard.Stop)
@@ -44,8 +66,8 @@ func ExampleChat() {
 	}
 	// Output:
 	// calling the model
-	// data: Hello
-	// data: Hello
+	// data: "Hello"
+	// data: "Hello"
 }
 
 func ExampleDoubleClick() {
@@ -59,7 +81,7 @@ func ExampleDoubleClick() {
 
 	withdrawals := 0
 	withdraw := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		withdrawals++
+		withdrawals++ // in production: check the amount, and debit in one transaction
 		fmt.Fprint(w, "withdrawal ", withdrawals)
 	})
 	mux := http.NewServeMux()
@@ -76,6 +98,7 @@ func ExampleDoubleClick() {
 	// {"amount":7} withdrawal 2
 }
 
+// The order is charged once, despite a retry and a second tab.
 func ExamplePayments() {
 	locks := memlock.New()        // in production: redsynclock.New, redislock.New or pglock.New
 	user := keyfuncs.Const("ann") // in production: the authenticated user
@@ -85,14 +108,44 @@ func ExamplePayments() {
 		log.Fatal(err)
 	}
 
-	pay := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		fmt.Println("charging the card")
-		w.WriteHeader(http.StatusCreated)
+	errDeclined := errors.New("declined") // only for a definite decline, and never for a timeout
+	charge := func(_ context.Context, order int, idempotencyKey string) error {
+		fmt.Println("charging order", order)
+		return nil
+	}
+
+	var attempts sync.Map // in production: a table whose primary key references the order
+	pay := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		id, err := strconv.Atoi(r.PathValue("order"))
+		if err != nil {
+			http.NotFound(w, r)
+			return
+		}
+
+		operation, _ := replay.OperationID(r.Context())
+		if _, exists := attempts.LoadOrStore(id, operation); exists {
+			http.Error(w, "the order is paid, or needs a repair", http.StatusConflict)
+			return
+		}
+
+		err = charge(r.Context(), id, operation)
+		switch {
+		case errors.Is(err, errDeclined):
+			attempts.Delete(id)
+			http.Error(w, "card declined", http.StatusPaymentRequired)
+		case err != nil:
+			replay.MarkUnknown(r.Context()) // The card may have been charged.
+			http.Error(w, "payment not confirmed", http.StatusServiceUnavailable)
+		default:
+			w.WriteHeader(http.StatusCreated)
+		}
 	})
 	mux := http.NewServeMux()
 	mux.Handle("POST /orders/{order}/pay", httplock.Wrap(guard)(pay))
 
-	for _, header := range []http.Header{{}, {"Idempotency-Key": {"a"}}, {"Idempotency-Key": {"a"}}} {
+	firstTab := http.Header{"Idempotency-Key": {"a"}}
+	secondTab := http.Header{"Idempotency-Key": {"b"}}
+	for _, header := range []http.Header{{}, firstTab, firstTab, secondTab} {
 		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/orders/42/pay", nil)
 		r.Header = header
 		mux.ServeHTTP(w, r)
@@ -100,9 +153,10 @@ func ExamplePayments() {
 	}
 	// Output:
 	// 400
-	// charging the card
+	// charging order 42
 	// 201
 	// 201
+	// 409
 }
 
 func ExampleWebhook() {
@@ -123,7 +177,7 @@ func ExampleWebhook() {
 	}
 
 	handler := httplock.Wrap(guard)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		fmt.Println("shipping the order")
+		fmt.Println("shipping the order") // in production: in one transaction, unless it is shipped
 		w.WriteHeader(http.StatusNoContent)
 	}))
 

@@ -17,7 +17,8 @@ type PaymentsConfig struct {
 	// constant prefix: keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(orderID)). Both are required.
 	//
 	// If a user ID can occur in several tenants, User must be keyfuncs.Join(tenant, user).
-	// Otherwise one tenant can get another's response.
+	// Otherwise one tenant can get another's response. If order IDs repeat across tenants, add
+	// the tenant to Resource too.
 	User, Resource keyfuncs.Func
 
 	// Transactions declares that the handler calls replay.Save in its database transaction. The
@@ -33,9 +34,28 @@ type PaymentsConfig struct {
 }
 
 // Payments returns the guard for a route that must not take effect twice. Requests for one
-// resource run one after another, a retry gets the first response, and a request without an
-// Idempotency-Key gets 400. The handler must still check that the resource is unpaid, because a
-// request with a new Idempotency-Key runs.
+// resource run one after another, and a request without an Idempotency-Key gets 400. A retry with
+// the same Idempotency-Key gets the first response, or 409 while the first request runs.
+//
+//	order := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
+//	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: order})
+//	if err != nil {
+//		return err
+//	}
+//	mux.Handle("POST /orders/{order}/pay", authenticate(httplock.Wrap(guard)(pay)))
+//
+// The handler must prevent a second charge in two cases:
+//
+//   - A 5xx is not recorded, so its retry runs the handler again; see [replay.Storable]. If a call
+//     to your provider times out, the card may have been charged. Give the provider
+//     [replay.OperationID] as its idempotency key, or call [replay.MarkUnknown] before you
+//     respond. MarkUnknown has no effect with c.Transactions.
+//   - A second tab sends a new Idempotency-Key, and that request runs, so check that the order is
+//     unpaid. Before you call a provider, also commit an attempt for the order, and reject the
+//     request if the order already has one. Delete the attempt only after a definite decline.
+//
+// Without c.Transactions, retries get 409 after MarkUnknown, a panic or a crash, until you repair
+// the record; see [replay.Recorder.State]. The package comment lists further precautions.
 //
 // The key is c.Resource alone, because two users can pay one order. Payments stands for these
 // options, followed by opts:

@@ -1,17 +1,42 @@
-// Package preset builds complete guards for common jobs. Each preset takes its stores from the
-// Locker, so the same code runs on Redis in production and on memlock in tests:
-//
-//	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: session}, middleware.WithBufferedBody())
-//
-// Choose the preset by the route:
+// Package preset builds complete guards for common jobs. Choose the preset by the route:
 //
 //   - [DoubleClick] creates or debits once for clients that send no Idempotency-Key.
 //   - [Payments] requires that header, and also rejects a retry after a crash.
 //   - [Webhook] verifies signed events, and recognises repeated deliveries.
 //   - [Chat] shares, replays and resumes the answer of a model.
 //
-// Pass the Guard to httplock.Wrap or ginlock.Wrap. Further options add a quota or metrics, or
-// replace an option of the preset. The error of a preset lists all problems of its arguments.
+// On this route, a double click withdraws once:
+//
+//	user := ginlock.Value("userID") // authenticate calls c.Set("userID", id).
+//	balance := keyfuncs.Join(keyfuncs.Const("user"), user)
+//	guard, err := preset.DoubleClick(locks, preset.DoubleClickConfig{User: user, Resource: balance})
+//	if err != nil {
+//		return err
+//	}
+//	router.Use(ginlock.QuietAborts())
+//	router.POST("/withdrawals", authenticate, ginlock.Wrap(guard), withdraw)
+//
+// With net/http, use httplock.Wrap, and see package [keyfuncs] for the user. Further options add a
+// quota or metrics, or replace an option of the preset. The error of a preset lists all problems
+// of its arguments.
+//
+// Each preset takes its stores from the Locker, so the same code runs on Redis in production and on
+// memlock in tests. The page of [github.com/reqlock/reqlock] shows how to create the Locker.
+//
+// # Precautions
+//
+// Put authentication before the guard, because a replay skips all inner middleware. Load the data
+// and commit the changes inside the guard.
+//
+// Under a preset, a handler continues after a disconnect. If you pass [middleware.WithFallback], also
+// pass [middleware.WithDetach]. An outer guard needs WithDetach too.
+//
+// Timeout middleware and SIGTERM can still stop a handler between two writes. Keep such middleware
+// off the route, write in one transaction, and shut down as [github.com/reqlock/reqlock] shows.
+//
+// If a client disconnects before its handler starts, the handler does not run, except under Chat.
+// For senders that do not wait for the response, apply [context.WithoutCancel] in outer middleware.
+// Give the server a ReadTimeout, because nothing else ends a stalled upload.
 //
 // Guards with the same Locker share its keys. Give each kind of key a constant prefix, so that
 // the stop button of chat 7 cannot interrupt the payment of order 7.

@@ -52,6 +52,10 @@ type WebhookConfig struct {
 // middleware could still write an error. Without ginlock, an empty 200 does not count after the
 // handler's context has ended, because it can be a router's default. Respond with 204 or a body.
 //
+// The guard locks the event, and not the order that the event changes. If any route or job loads and
+// saves that order, run the handler's transaction inside [lock.Do], with the order's key. Respond
+// with 503 after an error, so that the sender repeats the delivery.
+//
 // The key is keyfuncs.Join(keyfuncs.Const(c.Source), c.EventID). Deliveries with the same key are
 // equal, even if their URLs, headers or bodies differ. Webhook also sets these options, followed
 // by opts:

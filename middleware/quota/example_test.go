@@ -31,7 +31,8 @@ func ExampleFor() {
 	}
 
 	key := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Header("X-User"))
-	guarded := httplock.New(locks, key, middleware.WithQuota(budget))
+	guarded := httplock.New(locks, key, middleware.WithQuota(budget),
+		middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 	model := guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, `{"usage":{"prompt_tokens":1000,"completion_tokens":200}}`)
 	}))
@@ -65,7 +66,9 @@ func ExampleTransport() {
 
 	client := &http.Client{Transport: quota.Transport(nil)} // In a real service, give this client to the SDK.
 	key := keyfuncs.Join(keyfuncs.Const("user"), user)
-	chat := httplock.New(locks, key, middleware.WithQuota(budget))(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	guarded := httplock.New(locks, key, middleware.WithQuota(budget),
+		middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
+	chat := guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		// The request's context leads the transport to the user's budget.
 		call, err := http.NewRequestWithContext(r.Context(), http.MethodPost, provider.URL+"/v1/chat/completions",
 			strings.NewReader(`{"model":"large","messages":[{"role":"user","content":"Hi"}]}`))
@@ -78,7 +81,11 @@ func ExampleTransport() {
 			return
 		}
 		defer answer.Body.Close()
-		_, _ = io.Copy(w, answer.Body)
+
+		w.WriteHeader(answer.StatusCode)
+		if _, err := io.Copy(w, answer.Body); err != nil {
+			panic(http.ErrAbortHandler) // Half an answer must not look complete.
+		}
 	}))
 
 	r := httptest.NewRequest(http.MethodPost, "/chat", nil)

@@ -22,6 +22,10 @@ type Job struct {
 // caller must end the Reservation with Settle or Cancel. For valid arguments, the error is an
 // [ExceededError], [ErrUnknownModel], [lock.ErrUnavailable] or the cause of ctx.
 //
+// Defer [Reservation.Cancel], because the process renews the Reservation until it ends. Cancel keeps
+// the charges of the calls that were made. ReserveJob takes no lock, so a job that starts twice is
+// charged twice; see [github.com/reqlock/reqlock/middleware/once].
+//
 // While Redis is unavailable, a [Calendar] limit causes lock.ErrUnavailable. Without one, the
 // limits are counted in this process only.
 func (b *Budget) ReserveJob(ctx context.Context, job Job) (*Reservation, error) {

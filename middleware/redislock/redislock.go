@@ -90,6 +90,9 @@ var (
 // Hooks that a *redis.Client already has also run for the Locker's commands. They must
 // be quick, because no timeout ends them, and a failing hook counts as an outage. For
 // a Cluster, add hooks in its NewClient function.
+//
+// Create one Locker for each process. On SIGTERM, let requests and jobs finish before you call
+// [Locker.Close], as [github.com/reqlock/reqlock] shows. Otherwise they stop halfway.
 func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 	c, err := newConfig(opts)
 	single, isSingle := client.(*redis.Client)

@@ -7,10 +7,11 @@
 //	}
 //	defer locks.Close()
 //
-// Catch SIGTERM, and call http.Server.Shutdown before [Locker.Close], so that
-// running handlers release their keys. Otherwise each deployment leaves those
-// keys locked until their TTL ends, for up to 10 seconds by default. See
-// https://github.com/reqlock/reqlock/blob/main/docs/operation/deployment.md#shutdown.
+// Catch SIGTERM, and let requests and jobs finish before you call [Locker.Close], as
+// [github.com/reqlock/reqlock] shows. Otherwise each deployment stops them halfway,
+// and leaves their keys locked for up to one TTL, 10 seconds by default.
+//
+// Redis must not evict keys, so set its maxmemory-policy to noeviction.
 //
 // The presets and the For constructors of replay, resume and quota also use the
 // Locker as their store.
@@ -73,6 +74,9 @@ var _ lock.Locker = (*Locker)(nil)
 // client in the NewClient function of its options.
 //
 // Do not pass a [redis.Ring], because a key can then have two holders.
+//
+// Create one Locker for each process. On SIGTERM, let requests and jobs finish before you call
+// [Locker.Close], as [github.com/reqlock/reqlock] shows. Otherwise they stop halfway.
 func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 	c, err := newConfig(opts)
 	if base.IsNil(client) {

@@ -4,12 +4,16 @@
 //
 //	recorder, err := replay.For(locks, 24*time.Hour)
 //	…
-//	guarded := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithDetach(time.Minute))
+//	guarded := httplock.New(locks, key, middleware.WithReplay(recorder),
+//		middleware.WithCaller(user), middleware.WithDetach(time.Minute))
 //
 // A client marks the attempts of one request with the same Idempotency-Key header
 // (draft-ietf-httpapi-idempotency-key-header). [WithUnkeyed] also records requests
 // without that header. The manual lists what a retry gets in each situation:
 // https://github.com/reqlock/reqlock/blob/main/docs/reference/retries.md.
+//
+// A 5xx is not recorded, so its retry runs the handler again; see [Storable]. If a call to a provider
+// may have taken effect, call [MarkUnknown] before you respond.
 //
 // # Guarantees
 //

@@ -15,6 +15,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
+// A retry gets the first response. A request with a new Idempotency-Key runs, and so does a retry
+// after a 5xx. The example of preset.Payments has a handler for both cases.
 func ExampleFor() {
 	locks := memlock.New() // in production: redsynclock.New, redislock.New or pglock.New
 	recorder, err := replay.For(locks, 24*time.Hour)

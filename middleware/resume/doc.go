@@ -1,12 +1,13 @@
-// Package resume lets a stream of server-sent events survive a reload or a dropped connection:
+// Package resume lets a stream of server-sent events survive a reload or a dropped connection.
 //
 //	streams, err := resume.For(locks)
 //	…
 //	guard, err := middleware.NewGuard(locks, key, middleware.WithResume(streams, user),
 //		middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
 //	…
-//	mux.Handle("POST /chats/{chat}", httplock.Wrap(guard)(chat))
-//	mux.HandleFunc("GET /chats/{chat}/stream", guard.Resume)
+//	mux.Handle("POST /chats/{chat}", authenticate(httplock.Wrap(guard)(chat)))
+//	mux.Handle("POST /chats/{chat}/stop", authenticate(http.HandlerFunc(guard.Stop)))
+//	mux.Handle("GET /chats/{chat}/stream", authenticate(http.HandlerFunc(guard.Resume)))
 //
 // For a chat, preset.Chat creates the Log together with the rest of the guard.
 //
@@ -14,11 +15,14 @@
 // to a log in the background. The handler continues after its client has disconnected, and any
 // process can serve the log. If the log fails, the connected client still gets its response.
 //
+// A disconnect does not stop the handler, so a stop button needs the stop route. A handler that
+// cannot finish its stream MUST call panic(http.ErrAbortHandler), or the stream can look complete.
+//
 // A response is logged if it has status 200 and the type text/event-stream, and the handler does
 // not compress it. The client receives each event when its closing empty line is written. The
 // ResponseWriter does not implement the deprecated http.CloseNotifier.
 //
-// Both routes MUST be behind the same authentication. [Resuming] describes the responses, event
+// All three routes MUST be behind the same authentication. [Resuming] describes the responses, event
 // IDs, limits and failures.
 //
 // [Resuming]: https://github.com/reqlock/reqlock/blob/main/docs/reference/resume.md

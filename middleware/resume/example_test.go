@@ -40,6 +40,7 @@ func ExampleFor() {
 
 	mux := http.NewServeMux()
 	mux.Handle("POST /chats/{chat}", httplock.Wrap(guard)(chat))
+	mux.HandleFunc("POST /chats/{chat}/stop", guard.Stop) // A disconnect does not stop the handler.
 	mux.HandleFunc("GET /chats/{chat}/stream", guard.Resume)
 
 	event := regexp.MustCompile(`data: (.*)\nid: (.*)\n`) // The guard adds the IDs.

@@ -12,7 +12,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/zklock"
 )
 
-// This service needs a ZooKeeper on localhost. In production, list all servers of the ensemble.
+// This service needs a ZooKeeper on localhost. In production, list all servers of the ensemble,
+// and catch SIGTERM, as the page of package reqlock shows.
 func ExampleNew() {
 	locks, err := zklock.New([]string{"localhost:2181"}, zklock.WithRoot("/shop"))
 	if err != nil {
@@ -24,7 +25,7 @@ func ExampleNew() {
 	guarded := httplock.New(locks, key, middleware.WithDetach(time.Minute))
 	mux := http.NewServeMux()
 	mux.Handle("POST /orders/{order}/pay", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		fmt.Fprintln(w, "paid", r.PathValue("order"))
+		fmt.Fprintln(w, "paid", r.PathValue("order")) // A second click runs too, so check the order first.
 	})))
 	log.Print(http.ListenAndServe("localhost:8080", mux))
 }

@@ -61,6 +61,9 @@ var _ lock.Locker = (*Locker)(nil)
 // "host:port", or a host with the port 2181. New connects in the background:
 // while the ensemble is unreachable, Acquire returns [lock.ErrUnavailable]. The
 // error of New lists all invalid arguments.
+//
+// Create one Locker for each process. On SIGTERM, let requests and jobs finish before you call
+// [Locker.Close], as [github.com/reqlock/reqlock] shows. Otherwise they stop halfway.
 func New(servers []string, opts ...Option) (*Locker, error) {
 	c, err := newConfig(servers, opts)
 	if err != nil {
