@@ -43,7 +43,7 @@
 // A Locker, which stores the locks. All processes must use the same kind:
 //
 //   - [github.com/reqlock/reqlock/middleware/redsynclock] for a simple lock in Redis
-//   - [github.com/reqlock/reqlock/middleware/redislock] for busy keys and streaming
+//   - [github.com/reqlock/reqlock/middleware/redislock] for busy keys, and for a chat on several pods
 //   - [github.com/reqlock/reqlock/middleware/pglock] for PostgreSQL
 //   - [github.com/reqlock/reqlock/middleware/zklock] for ZooKeeper
 //   - [github.com/reqlock/reqlock/middleware/memlock] for one process and for tests
@@ -77,6 +77,7 @@
 //	select {
 //	case <-jobsDone:
 //	case <-ctx.Done():
+//		err = ctx.Err() // A request or a job is still running.
 //	}
 //	return errors.Join(err, locks.Close(), rdb.Close())
 //

@@ -10,6 +10,7 @@
 //	router.Use(ginlock.QuietAborts())
 //	router.POST("/sessions/:session/messages", authenticate, guarded, saveMessage)
 //
+// A second click runs after the first, so saveMessage must skip a message that is already saved.
 // The page of [github.com/reqlock/reqlock] shows how to create the Locker, and how to shut down.
 //
 // The middleware works on a route, on a group, and with router.NoRoute, NoMethod and Use. A

@@ -10,6 +10,7 @@
 //	guarded := httplock.New(locks, key, middleware.WithDetach(time.Minute))
 //	mux.Handle("POST /sessions/{session}/messages", guarded(saveMessage))
 //
+// A second click runs after the first, so saveMessage must skip a message that is already saved.
 // The page of [github.com/reqlock/reqlock] shows how to create the Locker, and how to shut down.
 // Package [middleware] describes the options, the stages of a request, and the position of the
 // guard among other middleware.

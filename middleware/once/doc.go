@@ -40,9 +40,9 @@
 //		return err
 //	})
 //
-// Nothing repeats a failed job for you. After any error except ErrOutcomeUnknown, call it again
-// later, also after [lock.ErrBusy]. If writeReport hangs, it blocks all later periods until the
-// process exits.
+// Do does not repeat a failed job by itself. After any error except ErrOutcomeUnknown, start the job
+// again later, also after [lock.ErrBusy]. If writeReport hangs, it blocks all later periods until
+// the process exits.
 //
 // # Unknown outcomes
 //

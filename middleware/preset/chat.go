@@ -56,8 +56,15 @@ type ChatConfig struct {
 // fails during the stream, the handler must call panic(http.ErrAbortHandler). Otherwise half an
 // answer can look complete, and retries get that half.
 //
-// Without [middleware.WithBufferedBody], a request that has neither a Content-Length nor an
-// Idempotency-Key shares no answer. The package comment lists further precautions.
+// Clients should send an Idempotency-Key with each message. Without one, a duplicate calls the model
+// again in these cases:
+//
+//   - It arrives after the answer has ended.
+//   - It has no Content-Length, and the guard lacks [middleware.WithBufferedBody].
+//   - It reaches another process, and l is not from redislock.New. With any other Locker except
+//     memlock, Chat warns once. To accept that limit without a warning, pass your own WithJoin.
+//
+// The package comment lists further precautions.
 //
 // The key is keyfuncs.Join(c.User, c.Session). Chat stands for these options, followed by opts:
 //
@@ -68,9 +75,6 @@ type ChatConfig struct {
 //	middleware.WithDeny(middleware.OpenAIErrors)
 //	middleware.WithMaxHold(time.Hour)
 //	middleware.WithOutageWait(5 * time.Second)
-//
-// Only redislock.New shares a running answer between pods. With any other Locker except memlock,
-// Chat warns once. To accept that limit without a warning, pass your own WithJoin.
 func Chat(l lock.Locker, c ChatConfig, opts ...middleware.Option) (*middleware.Guard, error) {
 	b := builder{name: "Chat"}
 	user := b.required("User", c.User)

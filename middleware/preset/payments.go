@@ -35,7 +35,8 @@ type PaymentsConfig struct {
 
 // Payments returns the guard for a route that must not take effect twice. Requests for one
 // resource run one after another, and a request without an Idempotency-Key gets 400. A retry with
-// the same Idempotency-Key gets the first response, or 409 while the first request runs.
+// the same Idempotency-Key gets the first response, or 409 while the first request runs. The client
+// must send the same Idempotency-Key for a second click too.
 //
 //	order := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
 //	guard, err := preset.Payments(locks, preset.PaymentsConfig{User: user, Resource: order})
