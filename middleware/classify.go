@@ -110,9 +110,13 @@ func (req *request) identify(body []byte, plan Plan) (err error) {
 		}
 	}
 
+	// Without an Idempotency-Key, a record for the first release costs three round trips. That release
+	// had no preset.DoubleClick.
+	needsLegacy := plan.Records && (keyed || g.preset.Window == 0)
+
 	var legacy string
 	work, changed, err := req.identity(caller, body, g.rules(keyed))
-	if err == nil && changed && plan.Records {
+	if err == nil && changed && needsLegacy {
 		legacy, _, err = req.identity("", body, fingerprint.Rules{Keyed: keyed, Legacy: true})
 	}
 	if err != nil {

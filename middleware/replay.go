@@ -51,8 +51,9 @@ func WithReplay(r Recorder) Option {
 	})
 }
 
-// A Recorder stores responses and replays them. Its methods must be safe for
-// concurrent use.
+// A Recorder stores responses and replays them. Applications get one from
+// [github.com/reqlock/reqlock/middleware/replay.For], and do not call these methods.
+// The methods must be safe for concurrent use.
 //
 // A Recorder can add values to the handler's context with this optional method. The
 // Claim is nil if the request is not recorded.
@@ -202,9 +203,11 @@ func (req *request) mayRunUnrecorded(err error) bool {
 		return false
 	}
 	hasFallback := req.guard.fallback != nil || (req.outer != nil && req.outer.guard.fallback != nil)
-	needsRecord := req.entry.Keyed || req.hasWindow()
-	return !needsRecord || (hasFallback && !errors.Is(err, lock.ErrBusy))
+	return !req.needsRecord() || (hasFallback && !errors.Is(err, lock.ErrBusy))
 }
+
+// needsRecord reports whether the request's record prevents a repeated change, and is not only a cache.
+func (req *request) needsRecord() bool { return req.entry.Keyed || req.hasWindow() }
 
 // replayed reports a replay to the observer. err is nil if the client received all of it.
 func (req *request) replayed(err error) outcome {
@@ -313,7 +316,7 @@ func (req *request) storeRecord(out *outcome) {
 		out.mustAbort = true
 	}
 
-	if claim, ok := req.claim.(optional.PendingClaim); ok && req.entry.Keyed {
+	if claim, ok := req.claim.(optional.PendingClaim); ok && req.needsRecord() {
 		req.holder().pendingRecord.Store(claim.Pending())
 	}
 	if req.outer != nil && req.entry.detach > 0 && detach.IsDisconnect(cause) {

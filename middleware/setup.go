@@ -64,7 +64,7 @@ var (
 	recorderReplaced = degrade.Problem{
 		Feature: degrade.Replay, Cause: "preset_option",
 		Message: "WithReplay replaces the preset's Recorder: move Transactions, Keep and Store to your own, and use replay.WithRequiredKey for payments; " +
-			"DoubleClick needs replay.WithUnkeyed and replay.WithPrivate",
+			"DoubleClick needs replay.WithPrivate, and replay.WithUnkeyed for at least its Window",
 	}
 	innerOptions = degrade.Problem{
 		Feature: degrade.Guard, Cause: "nested_guard",
@@ -84,6 +84,11 @@ var (
 		Message: "fasthttp and Fiber are not supported, so handlers can run without the lock and retries can get a false 200: " +
 			"serve this route with net/http",
 	}
+	unknownNetHTTP = degrade.Problem{
+		Feature: degrade.Guard, Cause: "unknown_net_http",
+		Message: "the guard cannot read the responses of this version of Go, so behind timeout middleware, a late flush or abort " +
+			"can reach another request: upgrade reqlock, use an earlier Go, or replace that middleware with WithMaxHold",
+	}
 	shortDeadline = degrade.Problem{
 		Feature: degrade.Guard, Cause: "short_deadline",
 		Message: "an outer timeout cancelled a handler whose request had spent most of its time waiting for the key, so its work can be half done: " +
@@ -95,12 +100,16 @@ var (
 	}
 )
 
-// checkSetUp warns about options that do not fit each other or the Locker.
+// checkSetUp warns about options that do not fit each other or the Locker, and about an unknown net/http.
 func (g *Guard) checkSetUp() {
 	g.warnIf(g.budgetReplaced, budgetReplaced)
 	g.warnIf(g.recorder != nil && g.locks == lock.Open, noLocks)
 	g.checkPreset()
 	g.checkStores()
+
+	if err := respwriter.CheckNetHTTP(); err != nil {
+		g.problems.Report(context.Background(), unknownNetHTTP, err)
+	}
 }
 
 func (g *Guard) warnIf(wrong bool, p degrade.Problem) {
@@ -116,13 +125,18 @@ func (g *Guard) checkPreset() {
 		g.warnIf(g.verifyReplaced || customComparison || g.grace > 0, eventOptions)
 	}
 
-	_, fromPreset := g.recorder.(optional.PresetRecorder)
-	if !fromPreset && (g.preset.Configured || g.preset.KeyRequired) {
-		unkeyed := &http.Request{Method: http.MethodPost, URL: new(url.URL), Header: http.Header{}, Body: http.NoBody}
-		_, err := g.recorder.Plan(unkeyed)
-		acceptsUnkeyed := err == nil
-		g.warnIf(g.preset.Configured || acceptsUnkeyed, recorderReplaced)
+	if _, fromPreset := g.recorder.(optional.PresetRecorder); fromPreset {
+		return
 	}
+	missesKey := g.preset.KeyRequired && acceptsUnkeyed(g.recorder)
+	missesWindow := optional.PrivateWindowOf(g.recorder) < g.preset.Window
+	g.warnIf(g.preset.Configured || missesKey || missesWindow, recorderReplaced)
+}
+
+// acceptsUnkeyed reports whether rec lets a POST without an Idempotency-Key run.
+func acceptsUnkeyed(rec Recorder) bool {
+	_, err := rec.Plan(&http.Request{Method: http.MethodPost, URL: new(url.URL), Header: http.Header{}, Body: http.NoBody})
+	return err == nil
 }
 
 // checkStores warns about features that do not cover the same processes as the Locker.

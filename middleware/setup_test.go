@@ -2,10 +2,12 @@ package middleware_test
 
 import (
 	"net/http"
+	"reflect"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 
+	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/memlock"
@@ -23,4 +25,14 @@ func TestGuardWarnsOnceUnderFasthttp(t *testing.T) {
 	adapted()
 	adapted()
 	assert.Equal(t, "guard/fasthttp", seen.Problems())
+}
+
+func TestGuardWarnsOnceIfNetHTTPLacksAField(t *testing.T) {
+	respwriter.ResponseFields["conn.renamed"] = reflect.TypeFor[bool]()
+	defer delete(respwriter.ResponseFields, "conn.renamed")
+
+	var seen guardtest.Events
+	g := newGuard(t, memlock.New(), middleware.WithObserver(seen.Observe))
+	assert.Equal(t, http.StatusOK, send(t, g, nothing).Code)
+	assert.Equal(t, "guard/unknown_net_http", seen.Problems())
 }

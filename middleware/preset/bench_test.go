@@ -20,8 +20,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// BenchmarkRoundTrips sends requests with an Idempotency-Key over a slow link to Redis, and reports
-// their time in round trips.
+// BenchmarkRoundTrips sends first attempts over a slow link to Redis, and reports their time in round
+// trips. Only the requests to DoubleClick have no Idempotency-Key.
 func BenchmarkRoundTrips(b *testing.B) {
 	type closer interface {
 		lock.Locker
@@ -32,7 +32,7 @@ func BenchmarkRoundTrips(b *testing.B) {
 		"redislock":   func(c *redis.Client) (closer, error) { return redislock.New(c) },
 		"redsynclock": func(c *redis.Client) (closer, error) { return redsynclock.New(c) },
 	} {
-		for _, name := range []string{"Chat", "Chat+quota", "Payments"} {
+		for _, name := range []string{"Chat", "Chat+quota", "Payments", "DoubleClick"} {
 			b.Run(locker+"/"+name, func(b *testing.B) {
 				proxy := redistest.NewProxy(b, redistest.Start(b).Addr())
 				proxy.Delay(20 * time.Millisecond)
@@ -54,8 +54,13 @@ func BenchmarkRoundTrips(b *testing.B) {
 					if i == 5 { // All connections are open.
 						before, total, ping = 0, 0, 0
 					}
+					caller, idempotencyKey := "ann", strconv.Itoa(i)
+					if name == "DoubleClick" {
+						caller, idempotencyKey = strconv.Itoa(i), ""
+					}
+
 					start := time.Now()
-					require.Equal(b, http.StatusOK, post(h, "ann", strconv.Itoa(i)).Code)
+					require.Equal(b, http.StatusOK, post(h, caller, idempotencyKey).Code)
 					served := time.Now()
 					require.NoError(b, client.Ping(b.Context()).Err())
 					before, total, ping = before+entered.Sub(start), total+served.Sub(start), ping+time.Since(served)
@@ -78,8 +83,11 @@ func presetNamed(b *testing.B, name string, locks lock.Locker) *middleware.Guard
 	}
 
 	g, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: keyfuncs.Path}, opts...)
-	if name == "Payments" {
+	switch name {
+	case "Payments":
 		g, err = preset.Payments(locks, payments)
+	case "DoubleClick":
+		g, err = preset.DoubleClick(locks, withdrawals)
 	}
 	require.NoError(b, err)
 	return g

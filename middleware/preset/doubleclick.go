@@ -43,16 +43,22 @@ const (
 // the first request runs and for c.Window afterwards. If a request does have an Idempotency-Key, its
 // response is replayed for 24 hours.
 //
-// The preset has these limits:
+// An intended repetition gets the first response too, even a 402. So the preset suits a route that
+// creates or debits, and not a read, a toggle or an edit. Cookies are not replayed, so it does not suit
+// a login.
 //
-//   - It suits a route that creates or debits. On a read, a toggle or an edit, an intended repetition
-//     gets an old response.
-//   - Cookies are not replayed, so the preset does not suit a login.
-//   - After a crash, a timeout, a 5xx or an outage of the store, the duplicate can run. If clients can
-//     send an Idempotency-Key, [Payments] is safer.
-//   - On the Locker of WithFallback, nothing is recorded, so each duplicate runs.
-//   - If the preset replaces your own guard with [replay.WithUnkeyed], fingerprints change. A duplicate
-//     can then run again during that deployment.
+// Your own headers are not compared. If one of them distinguishes two requests, join it to c.User. If
+// clients send X-Idempotency-Key, copy it to Idempotency-Key in middleware before the guard.
+//
+// The duplicate runs again in these cases. If clients can send an Idempotency-Key, [Payments] is safer.
+//
+//   - The handler responds with 5xx, or its process crashes.
+//   - Timeout middleware stops the handler. Keep such middleware off the route.
+//   - The two requests differ, for example in a timestamp or a rotating token. Remove that value.
+//   - The duplicate's upload ends after the window. Set c.Window above your slowest upload.
+//   - A gin handler writes nothing. Call c.Status.
+//   - The response is too large, like an image above 1 MiB. Use [replay.WithMaxResponse].
+//   - An outage of the store outlasts the lease, or the request runs on the Locker of WithFallback.
 //
 // The key is c.Resource alone. DoubleClick sets these options, followed by opts:
 //
@@ -64,6 +70,13 @@ const (
 //	middleware.WithDetach(5 * time.Minute)
 //	middleware.WithMaxHold(5 * time.Minute)
 //	middleware.WithOutageWait(5 * time.Second)
+//
+// A body above 32 MiB gets 413; see [middleware.WithMaxBody]. If your page expects its own error
+// format, add [middleware.WithDeny].
+//
+// For replay.WithMaxResponse, or for [replay.WithStorable] if your errors have the status 200, pass your
+// own Recorder to [middleware.WithReplay]. Keep both options of the recorder above, and leave c.Store
+// empty. Otherwise the guard warns.
 //
 // A duplicate that waits for the whole window can miss the first response. DoubleClick therefore
 // returns an error if WithWait, or the grace of WithInterrupt, reaches the window. If an outage delays
@@ -92,7 +105,7 @@ func DoubleClick(l lock.Locker, c DoubleClickConfig, opts ...middleware.Option) 
 		middleware.WithMaxHold(5 * time.Minute),
 	}
 
-	rules := optional.PresetRules{Configured: true, Window: window}
+	rules := optional.PresetRules{Configured: c.Store != nil, Window: window}
 	b.addRecorder(b.store(l, c.Store), 24*time.Hour, false, rules, replay.WithUnkeyed(window), replay.WithPrivate())
 	return b.build(l, resource, opts)
 }

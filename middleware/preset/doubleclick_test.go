@@ -17,6 +17,7 @@ import (
 
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
@@ -31,6 +32,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
+	"github.com/reqlock/reqlock/middleware/replay"
 	"github.com/reqlock/reqlock/middleware/slots"
 )
 
@@ -317,12 +319,14 @@ func TestDoubleClickDuringAnOutage(t *testing.T) {
 				link := bubble.NewStore(t, bubble.Single).NewLink()
 				config := withdrawals
 				config.Store = sitetest.OpenLinkedLocks(t, link)
-				b := startBank(t, routers["httplock"], bubbleLockers["redislock"](t), config)
+				lockers := bubbleLockers["redislock"](t)
+				b := startBank(t, routers["httplock"], lockers, config)
+				b.pods = append(b.pods, httplock.New(lockers[1], config.Resource)(http.HandlerFunc(b.withdraw)))
 
 				time.AfterFunc(7*time.Second, link.Silence)
 				time.AfterFunc(tt.outageEnds, link.Resume)
 				b.begin(0, "300ms")
-				b.begin(1, "7s")
+				b.begin(2, "7s") // has a plain guard, because a pending record would keep the key
 
 				assert.Equal(t, tt.status, b.click(1, "300ms").Code)
 				assert.EqualValues(t, 2, b.debits.Load())
@@ -330,6 +334,20 @@ func TestDoubleClickDuringAnOutage(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestDoubleClickWithAnIdempotencyKeyCanWaitBeyondTheWindow(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		config := withdrawals
+		config.Window = time.Second
+		config.Store = sitetest.OpenLinkedLocks(t, link)
+		b := startBank(t, routers["httplock"], bubbleLockers["redislock"](t), config)
+
+		link.Silence()
+		time.AfterFunc(3*time.Second, link.Resume)
+		assert.Equal(t, "debit 1", b.click(0, "5", sitetest.Set("Idempotency-Key", "k")).Body.String())
+	})
 }
 
 func TestDoubleClickDebitsNothingWithoutItsRecords(t *testing.T) {
@@ -393,11 +411,141 @@ func TestDoubleClickRejectsAWaitThatReachesTheWindow(t *testing.T) {
 	}
 }
 
-func TestDoubleClickWarnsIfItsRecorderIsReplaced(t *testing.T) {
-	var seen guardtest.Events
+func TestDoubleClickWarnsIfAnotherRecorderProtectsLess(t *testing.T) {
+	const warning = "replay/preset_option"
+	unkeyed, private := replay.WithUnkeyed, replay.WithPrivate()
 	locks := memlock.New()
 
-	_, err := preset.DoubleClick(locks, withdrawals, withOwnRecorder(t, locks), middleware.WithObserver(seen.Observe))
-	require.NoError(t, err)
-	assert.Equal(t, "replay/preset_option", seen.Problems())
+	for name, tt := range map[string]struct {
+		window   time.Duration
+		store    lock.Locker
+		recorder []replay.Option
+		want     string
+	}{
+		"the preset's options": {recorder: []replay.Option{unkeyed(10 * time.Second), private}},
+		"a longer time":        {recorder: []replay.Option{unkeyed(time.Minute), private}},
+		"a short Window":       {window: time.Second, recorder: []replay.Option{unkeyed(time.Second), private}},
+		"no WithUnkeyed":       {recorder: []replay.Option{private}, want: warning},
+		"no WithPrivate":       {recorder: []replay.Option{unkeyed(10 * time.Second)}, want: warning},
+		"less than the Window": {recorder: []replay.Option{unkeyed(9 * time.Second), private}, want: warning},
+		"a short keep":         {window: 2 * time.Hour, recorder: []replay.Option{unkeyed(2 * time.Hour), private}, want: warning},
+		"a replaced Store":     {store: memlock.New(), recorder: []replay.Option{unkeyed(10 * time.Second), private}, want: warning},
+	} {
+		var seen guardtest.Events
+		config := preset.DoubleClickConfig{User: user, Resource: user, Window: tt.window, Store: tt.store}
+
+		_, err := preset.DoubleClick(locks, config, withOwnRecorder(t, locks, tt.recorder...), middleware.WithObserver(seen.Observe))
+		require.NoError(t, err, name)
+		assert.Equal(t, tt.want, seen.Problems(), name)
+	}
+}
+
+// Only the first pod loses the record store, so the second pod could overtake the record.
+func TestDoubleClickKeepsItsKeyUntilTheRecordIsStored(t *testing.T) {
+	for _, ownRecorder := range []bool{false, true} {
+		bubble.Test(t, func(t *testing.T) {
+			store := bubble.NewStore(t, bubble.Single)
+			links := []*bubble.Link{store.NewLink(), store.NewLink()}
+
+			b := new(bank)
+			for i, locks := range bubbleLockers["redsynclock"](t) {
+				config := withdrawals
+				config.Store = sitetest.OpenLinkedLocks(t, links[i])
+				var opts []middleware.Option
+				if ownRecorder {
+					opts = append(opts, withOwnRecorder(t, config.Store, replay.WithUnkeyed(10*time.Second), replay.WithPrivate()))
+					config.Store = nil
+				}
+
+				guard, err := preset.DoubleClick(locks, config, opts...)
+				require.NoError(t, err)
+				b.pods = append(b.pods, routers["httplock"](guard, b.withdraw))
+			}
+
+			first := b.begin(0, "300ms")
+			links[0].Silence()
+			time.AfterFunc(3*time.Second, links[0].Resume)
+
+			assert.Equal(t, "debit 1", b.click(1, "300ms").Body.String(), "own Recorder: %t", ownRecorder)
+			assert.Equal(t, "debit 1", (<-first).Body.String(), "own Recorder: %t", ownRecorder)
+		})
+	}
+}
+
+func TestDoubleClickTakesFiveRoundTripsAndStoresOneResponse(t *testing.T) {
+	const roundTrip = 10 * time.Millisecond
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		link := store.NewLink()
+		guard, err := preset.DoubleClick(sitetest.OpenLinkedLocks(t, link), withdrawals)
+		require.NoError(t, err)
+		b := new(bank)
+		b.pods = append(b.pods, routers["httplock"](guard, func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "receipt") }))
+
+		b.click(0, "loads the scripts")
+		link.Delay(roundTrip/2, roundTrip/2)
+		keysBefore := len(store.Servers[0].Keys())
+
+		for _, roundTrips := range []time.Duration{5, 1} {
+			start := time.Now()
+			assert.Equal(t, "receipt", b.click(0, "5").Body.String())
+			assert.Equal(t, roundTrips*roundTrip, time.Since(start))
+		}
+		assert.Len(t, store.Servers[0].Keys(), keysBefore+1)
+	})
+}
+
+func TestDoubleClickLetsAHandlerRunForFiveMinutes(t *testing.T) {
+	for name, disconnects := range map[string]bool{"connected": false, "disconnected": true} {
+		bubble.Test(t, func(t *testing.T) {
+			guard, err := preset.DoubleClick(memlock.New(), withdrawals)
+			require.NoError(t, err)
+			ctx, disconnect := context.WithCancel(t.Context())
+			defer disconnect()
+
+			b := new(bank)
+			b.pods = append(b.pods, routers["httplock"](guard, func(_ http.ResponseWriter, r *http.Request) {
+				if disconnects {
+					disconnect()
+				}
+				base.Sleep(r.Context(), time.Hour)
+			}))
+
+			start := time.Now()
+			b.click(0, "5", sitetest.Context(ctx))
+			assert.Equal(t, 5*time.Minute, time.Since(start), name)
+		})
+	}
+}
+
+func TestDoubleClickAtAFullQueueAsksForARetryWithinTheWindow(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		b := startLocalBank(t, withdrawals, middleware.WithMaxQueue(1))
+		b.click(1, "30s") // raises this pod's estimate for Retry-After
+		b.begin(0, "1s")
+		queued := b.begin(1, "5")
+
+		rejected := b.click(1, "1s")
+		assert.Contains(t, rejected.Body.String(), string(middleware.QueueFull))
+		assert.Equal(t, "5", rejected.Header().Get("Retry-After"))
+		<-queued
+	})
+}
+
+func TestDoubleClickRunsOnTheFallbackAfterTheWindow(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		config := withdrawals
+		config.Window = time.Second // shorter than the wait for the outage
+		guard, err := preset.DoubleClick(sitetest.OpenLinkedLocks(t, link), config, middleware.WithFallback(memlock.New()))
+		require.NoError(t, err)
+		b := new(bank)
+		b.pods = append(b.pods, routers["httplock"](guard, b.withdraw))
+
+		link.Silence()
+		defer link.Resume()
+		start := time.Now()
+		assert.Equal(t, "debit 1", b.click(0, "5").Body.String())
+		assert.Greater(t, time.Since(start), config.Window)
+	})
 }

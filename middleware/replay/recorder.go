@@ -33,6 +33,7 @@ import (
 type Recorder struct {
 	config
 	placement
+	privateWindow
 	ledger  *operation.Ledger
 	legacy  bool // whether processes of the first release can share the store
 	canSave bool // whether handlers can call Save
@@ -41,7 +42,10 @@ type Recorder struct {
 	warned  atomic.Bool // whether warnAboutPrefixedHeader has logged
 }
 
-type placement = stores.Placement
+type (
+	placement     = stores.Placement
+	privateWindow = optional.PrivateWindow
+)
 
 var (
 	_ middleware.Recorder                        = (*Recorder)(nil)
@@ -52,6 +56,10 @@ var (
 // For returns a Recorder in the store of l: Redis for redislock and redsynclock, PostgreSQL for
 // pglock, and this process's memory for memlock. zklock cannot store records; pass an additional
 // Locker for it. The error lists every invalid argument.
+//
+// By default, the Recorder records only requests with an Idempotency-Key, and no 5xx; see
+// [WithRequiredKey] and [Storable]. Give the guard [middleware.WithCaller], so that a retry with a
+// refreshed token stays equal. If the header is optional, also give it [middleware.WithDetach].
 //
 // keep is the lifetime of a record with an Idempotency-Key, at least one second. Guards can
 // share a Recorder unless one URL leads to different handlers. All Recorders of one memlock
@@ -115,6 +123,10 @@ func NewWithStore(store records.Store, keep time.Duration, opts ...Option) *Reco
 
 func newRecorder(c config, store records.Store, kind stores.Kind) *Recorder {
 	rec := &Recorder{config: c, placement: stores.Shared, ledger: operation.NewLedger(store, degrade.Replay)}
+	if c.private {
+		rec.privateWindow = privateWindow(min(c.keep, c.unkeyed))
+	}
+
 	switch kind {
 	case stores.Memory:
 		rec.placement = stores.Local

@@ -1,17 +1,19 @@
 package respwriter
 
 // This file has all reads of the private state of net/http's response and connection, for which there
-// is no API. If a version of Go changes that state, the functions find nothing, and server_test.go fails.
+// is no API. If a version of Go changes that state, the functions find nothing, and [CheckNetHTTP] fails.
 //
 // Timeout middleware runs the guard on a second goroutine, and can return to net/http at any moment.
 // The response's buffers then serve other clients, and its connection serves the next request.
 
 import (
 	"bytes"
+	"fmt"
 	"net"
 	"net/http"
 	"reflect"
 	"runtime/debug"
+	"strings"
 	"sync/atomic"
 	"unsafe"
 )
@@ -208,4 +210,56 @@ func value[T any](field reflect.Value) (zero T) {
 		return *p
 	}
 	return zero
+}
+
+// ResponseFields has the path and the type of each private field that this file reads. Only tests change it.
+var ResponseFields = map[string]reflect.Type{
+	"req":            reflect.TypeFor[*http.Request](),
+	"handlerDone":    reflect.TypeFor[atomic.Bool](),
+	"wroteHeader":    reflect.TypeFor[bool](),
+	"status":         reflect.TypeFor[int](),
+	"written":        reflect.TypeFor[int64](),
+	"w.n":            reflect.TypeFor[int](),
+	"cw.wroteHeader": reflect.TypeFor[bool](),
+	"conn.rwc":       reflect.TypeFor[net.Conn](),
+	"conn.hijackedv": reflect.TypeFor[bool](),
+	"conn.curReq.v":  reflect.TypeFor[unsafe.Pointer](),
+	"conn.bufw.n":    reflect.TypeFor[int](),
+	"conn.bufw.buf":  reflect.TypeFor[[]byte](),
+}
+
+// CheckNetHTTP returns an error if this version of Go lacks one of [ResponseFields]. It compares only
+// types, so its result does not depend on a request, a protocol or a wrapper.
+func CheckNetHTTP() error {
+	response := responseType()
+	for path, want := range ResponseFields {
+		if fieldType(response, strings.Split(path, ".")...) != want {
+			return fmt.Errorf("http.response has no field %s of type %v", path, want)
+		}
+	}
+	return nil
+}
+
+// responseType returns the type that [asResponse] accepts, or nil if net/http has changed.
+func responseType() reflect.Type {
+	defer func() { _ = recover() }() // reflect panics if a field is missing.
+
+	conn := fieldType(reflect.TypeFor[http.Server](), "activeConn").Key()
+	response := fieldType(conn, "curReq").Field(0).Type.Elem() // An atomic.Pointer[T] starts with a [0]*T.
+	return asResponse(reflect.New(response.Elem())).fields.Type()
+}
+
+// fieldType is like [serverResponse.field] for a type. It returns nil if a field is missing.
+func fieldType(t reflect.Type, path ...string) reflect.Type {
+	for _, name := range path {
+		if t != nil && t.Kind() == reflect.Pointer {
+			t = t.Elem()
+		}
+		if t == nil || t.Kind() != reflect.Struct {
+			return nil
+		}
+		field, _ := t.FieldByName(name)
+		t = field.Type
+	}
+	return t
 }

@@ -1,8 +1,13 @@
 package respwriter
 
 import (
+	"maps"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/felixge/httpsnoop"
@@ -11,6 +16,18 @@ import (
 )
 
 // These tests fail if a version of Go changes the private state that server.go reads.
+
+func TestEachPrivateFieldIsChecked(t *testing.T) {
+	require.NoError(t, CheckNetHTTP())
+
+	source, err := os.ReadFile("server.go")
+	require.NoError(t, err)
+	read := make(map[string]bool)
+	for _, call := range regexp.MustCompile(`resp\.field\("([\w", ]+)"`).FindAllStringSubmatch(string(source), -1) {
+		read[strings.ReplaceAll(call[1], `", "`, ".")] = true
+	}
+	assert.Equal(t, slices.Sorted(maps.Keys(read)), slices.Sorted(maps.Keys(ResponseFields)))
+}
 
 // serveInTurn sends one request to each handler, on one connection, and waits until it has returned.
 func serveInTurn(t *testing.T, http2 bool, handlers ...http.HandlerFunc) {

@@ -55,6 +55,20 @@ type PresetRules struct {
 // Rules implements [PresetRecorder].
 func (r PresetRules) Rules() PresetRules { return r }
 
+// A PrivateWindow is the shortest time for which a Recorder replays a private response, with or without
+// an Idempotency-Key. A Recorder embeds it under an unexported alias, so that it gains no public method.
+type PrivateWindow time.Duration
+
+func (w PrivateWindow) window() time.Duration { return time.Duration(w) }
+
+// PrivateWindowOf returns the PrivateWindow that recorder embeds, or 0.
+func PrivateWindowOf(recorder any) time.Duration {
+	if r, ok := recorder.(interface{ window() time.Duration }); ok {
+		return r.window()
+	}
+	return 0
+}
+
 // A DetachExtender limits the time for which a handler runs without clients.
 type DetachExtender interface {
 	// ExtendDetach raises that time to at least limit. If lastRead is not nil, the time counts
