@@ -107,6 +107,29 @@ func TestQuietAbortsHidesNoPanicFromAGuard(t *testing.T) {
 	}
 }
 
+// A statusBuffer keeps the status from gin's writer, like the writer of gin-contrib/timeout.
+type statusBuffer struct{ gin.ResponseWriter }
+
+func (statusBuffer) WriteHeader(int) {}
+
+func TestRollbackBehindADiscardedBufferGets500(t *testing.T) {
+	discardAfterPanic := func(c *gin.Context) {
+		own := c.Writer
+		defer func() {
+			_ = recover()
+			c.Writer = own
+		}()
+		c.Writer = statusBuffer{own}
+		c.Next()
+	}
+	router := gin.New()
+	router.POST("/", discardAfterPanic, ginlock.New(memlock.New(), user), func(*gin.Context) { panic(http.ErrAbortHandler) })
+
+	w := httptest.NewRecorder()
+	router.ServeHTTP(w, request(t, http.MethodPost, "/", "").WithContext(t.Context()))
+	assert.Equal(t, http.StatusInternalServerError, w.Code)
+}
+
 func TestUnknownGinWarnsAndHidesNoPanic(t *testing.T) {
 	ginlock.ForgetGin(t)
 	var seen guardtest.Events

@@ -130,32 +130,52 @@ func TestRollbackOfARebuiltRequestIsAborted(t *testing.T) {
 	})
 }
 
-// gin and gzhttp take their writers from a pool.
+// servePooled gives route and the route of requireNextResponse one writer, as the pools of gin and
+// gzhttp can. It closes reused when the next request has that writer.
+func servePooled(t *testing.T, route http.Handler, reused chan<- struct{}) *httptest.Server {
+	pooled := new(otherWriter)
+	mux := http.NewServeMux()
+	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		pooled.ResponseWriter = w
+		route.ServeHTTP(pooled, r)
+	})
+	mux.HandleFunc("/next", func(w http.ResponseWriter, _ *http.Request) {
+		synctest.Wait()
+		pooled.ResponseWriter = w
+		write(w, "next")
+		close(reused)
+		synctest.Wait()
+	})
+	return serve(t, http1, mux)
+}
+
 func TestLateAbortLeavesTheNextUserOfAPooledWriterAlone(t *testing.T) {
 	eachTimeoutKind(t, func(t *testing.T, kind sitetest.TimeoutKind) {
-		pooled := new(otherWriter)
 		reused := make(chan struct{})
-		route := sitetest.Timeout(kind, outerTimeout, wrap(newGuard(t, memlock.New()), func(w http.ResponseWriter, _ *http.Request) {
+		route := wrap(newGuard(t, memlock.New()), func(w http.ResponseWriter, _ *http.Request) {
 			<-reused
 			write(w, "paid")
 			panic(http.ErrAbortHandler)
-		}))
-
-		mux := http.NewServeMux()
-		mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-			pooled.ResponseWriter = w
-			route.ServeHTTP(pooled, r)
 		})
-		mux.HandleFunc("/next", func(w http.ResponseWriter, _ *http.Request) {
-			synctest.Wait()
-			pooled.ResponseWriter = w
-			write(w, "next")
-			close(reused)
-			synctest.Wait()
-		})
-		srv := serve(t, http1, mux)
+		srv := servePooled(t, sitetest.Timeout(kind, outerTimeout, route), reused)
 
 		assert.Equal(t, sitetest.TimedOut, mustFetch(t, srv).Text)
+		requireNextResponse(t, srv)
+	})
+}
+
+func TestWriteAfterADisconnectLeavesTheNextUserOfAPooledWriterAlone(t *testing.T) {
+	eachTimeoutKind(t, func(t *testing.T, kind sitetest.TimeoutKind) {
+		reused := make(chan struct{})
+		route := wrap(newGuard(t, memlock.New(), middleware.WithDetach(time.Minute)), func(w http.ResponseWriter, _ *http.Request) {
+			<-reused
+			write(w, "paid")
+		})
+		srv := servePooled(t, sitetest.Timeout(kind, outerTimeout, route), reused)
+
+		impatient, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		require.Error(t, fetch(srv, sitetest.Context(impatient)).Err)
 		requireNextResponse(t, srv)
 	})
 }
@@ -368,6 +388,40 @@ func TestOuterTimeoutWarnsOnlyIfTheWaitHasHarmedAHandler(t *testing.T) {
 				assert.Equal(t, tt.want, seen.Problems(), "%s, with %s", name, feature)
 			})
 		}
+	}
+}
+
+func TestCancellationAfterALongWaitDoesNotWarnIfNoTimeoutHasHarmedTheHandler(t *testing.T) {
+	failsWhenCancelled := func(w http.ResponseWriter, r *http.Request) {
+		<-r.Context().Done()
+		w.WriteHeader(http.StatusInternalServerError)
+	}
+
+	for name, tt := range map[string]struct {
+		disconnectAfter time.Duration
+		innerKeyIsBusy  bool
+	}{
+		"a disconnect":            {disconnectAfter: outerTimeout - 100*time.Millisecond},
+		"an inner guard's denial": {disconnectAfter: time.Minute, innerKeyIsBusy: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var seen guardtest.Events
+			locks, innerLocks := memlock.New(), memlock.New()
+			outer := newGuard(t, locks, middleware.WithWait(outerTimeout), middleware.WithObserver(seen.Observe))
+			inner := wrap(newGuard(t, innerLocks), failsWhenCancelled)
+			if tt.innerKeyIsBusy {
+				defer hold(t, innerLocks).Release(t.Context())
+			}
+
+			holder := hold(t, locks)
+			time.AfterFunc(outerTimeout-200*time.Millisecond, func() { _ = holder.Release(t.Context()) })
+			ctx, disconnect := context.WithTimeout(t.Context(), outerTimeout)
+			defer disconnect()
+			time.AfterFunc(tt.disconnectAfter, disconnect)
+
+			assert.True(t, outer.Serve(httptest.NewRecorder(), request(t, http.MethodPost, "/").WithContext(ctx), inner), name)
+			assert.Empty(t, seen.Problems(), name)
+		})
 	}
 }
 
