@@ -45,14 +45,15 @@
 // # Tenants
 //
 // If one user ID can occur in several tenants, join the tenant to the user. Otherwise one tenant can
-// get another's response. Do the same for each ID that repeats across tenants. A nested Join gives
-// another key than a flat one, so nest in the same way on every route and job:
+// get another's response. Do the same for each ID that repeats across tenants. A nested Join and a
+// flat one give different keys, so build each key in the same way on every route and job:
 //
 //	user := keyfuncs.Join(tenant, userID)
 //	payer := keyfuncs.Join(keyfuncs.Const("user"), user)
 //	payee := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Join(tenant, payeeID))
+//	order := keyfuncs.Join(keyfuncs.Const("order"), tenant, keyfuncs.Int(keyfuncs.PathValue("order")))
 //
-// A job then locks Key("user", Key(tenant, id)).
+// A job then locks Key("user", Key(tenantID, userID)) or Key("order", tenantID, orderID).
 //
 // # Writing a Func
 //
