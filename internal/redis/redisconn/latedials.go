@@ -23,7 +23,8 @@ type lateDials struct {
 	running  chan struct{}   // one value for each dial that may continue; nil if none may
 	conns    chan net.Conn   // the late connections, each with a waiting sender
 
-	tryingSince atomic.Int64 // start of the first dial after the latest success, or 0
+	latestDial  atomic.Int64 // start of the latest dial
+	tryingSince atomic.Int64 // start of the first dial after the latest success or pause, or 0
 	outageEnd   atomic.Int64 // end of the latest long outage, or 0
 }
 
@@ -31,7 +32,7 @@ type lateDials struct {
 // when dial has returned or must end, which can be after connect has returned.
 func (l *lateDials) connect(ctx context.Context, dial func() (net.Conn, error), abort func()) (net.Conn, error) {
 	start := time.Now()
-	l.tryingSince.CompareAndSwap(0, now())
+	l.noteStart()
 	conn, err := l.await(ctx, dial, abort)
 	if err == nil {
 		l.noteSuccess()
@@ -68,6 +69,16 @@ func (l *lateDials) await(ctx context.Context, dial func() (net.Conn, error), ab
 		defer abort()
 		return await(ctx, "dialer", dial, closeConn)
 	}
+}
+
+// noteStart records that a dial begins. It forgets earlier failures after a pause, because the probes
+// keep dialling during an outage.
+func (l *lateDials) noteStart() {
+	sinceLatest := time.Duration(now() - l.latestDial.Swap(now()))
+	if paused := sinceLatest > longOutage && len(l.running) == 0; paused {
+		l.tryingSince.Store(0)
+	}
+	l.tryingSince.CompareAndSwap(0, now())
 }
 
 // noteSuccess records that a dial has succeeded, in time or late.

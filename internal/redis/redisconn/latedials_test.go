@@ -103,6 +103,49 @@ func TestLateConnectionIsClosedAfterFiveSecondsWithoutASuccessfulDial(t *testing
 	}
 }
 
+func TestFailedDialThatIsNotRepeatedStartsNoOutage(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		e := openEndpoint(t, link.Options())
+		link.Refuse()
+		require.Error(t, setOnNewConnection(t, e))
+		link.Resume()
+		time.Sleep(5*time.Second + time.Millisecond)
+
+		finishDialLate(t, e, link)
+		assert.NoError(t, setOnNewConnection(t, e))
+	})
+}
+
+func TestQuickFailuresThatAreRepeatedCountAsAnOutage(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		e := openEndpoint(t, link.Options())
+		link.Refuse()
+		for range 2 {
+			require.Error(t, setOnNewConnection(t, e))
+			time.Sleep(4 * time.Second)
+		}
+		link.Resume()
+
+		finishDialLate(t, e, link)
+		assert.Zero(t, link.Sockets())
+	})
+}
+
+// With a long timeout, more than five seconds pass between the dials of an outage.
+func TestDialThatIsStillRunningContinuesAnOutage(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		link := bubble.NewStore(t, bubble.Single).NewLink()
+		e := redisconn.FromOptions(link.Options(), 6*time.Second, redis.NewClient)
+		defer e.Close()
+		link.DelayDials(8 * time.Second)
+
+		require.Error(t, setOnNewConnection(t, e))
+		assert.Error(t, setOnNewConnection(t, e), "the first dial has ended late")
+	})
+}
+
 func TestUnusedLateConnectionIsClosed(t *testing.T) {
 	for name, end := range map[string]func(*redisconn.Endpoint){
 		"after five seconds": func(*redisconn.Endpoint) { time.Sleep(5 * time.Second) },
