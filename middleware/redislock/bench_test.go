@@ -17,8 +17,10 @@ import (
 	"github.com/go-redsync/redsync/v4"
 	"github.com/go-redsync/redsync/v4/redis/goredis/v9"
 	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/request/fingerprint"
 	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -95,6 +97,36 @@ func measureLocker(b *testing.B, l *redislock.Locker, servers ...*redistest.Serv
 			b.Fatal(err)
 		}
 	})
+}
+
+// BenchmarkFullQueue measures the rejection of a call when 128 calls with other work are waiting.
+func BenchmarkFullQueue(b *testing.B) {
+	const waiters = 128
+	server := redistest.Start(b)
+	l := open(b, server.Client())
+	options := func(message int) lock.Options {
+		work := fingerprint.Digest(nil).With(fmt.Sprint(message)).Sum()
+		return lock.Options{Wait: time.Hour, MaxQueue: waiters, Work: work}
+	}
+
+	acquire(b, l, "key", options(0))
+	for i := range waiters {
+		acquireLater(b.Context(), l, options(1+i))
+	}
+	awaitKeyQueued(b, server, "key", waiters)
+
+	other := open(b, server.Client()) // has no waiters of its own, so Redis must decide
+	require.NoError(b, server.Client().ConfigResetStat(b.Context()).Err())
+	for b.Loop() {
+		_, err := other.Acquire(b.Context(), "key", options(1+waiters))
+		require.ErrorIs(b, err, lock.ErrQueueFull)
+	}
+
+	var calls, micros float64
+	stat := server.Client().InfoMap(b.Context(), "commandstats").Item("Commandstats", "cmdstat_evalsha")
+	_, err := fmt.Sscanf(stat, "calls=%f,usec=%f", &calls, &micros)
+	require.NoError(b, err)
+	b.ReportMetric(micros/calls, "redis-µs/op")
 }
 
 // BenchmarkTopologies measures two things on each Redis topology: the acquire and release

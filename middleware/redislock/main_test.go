@@ -287,7 +287,7 @@ func waiting(t *testing.T, server *redistest.Server) (n int) {
 }
 
 // awaitKeyQueued waits until Redis has n waiters for key.
-func awaitKeyQueued(t *testing.T, server *redistest.Server, key string, n int64) {
+func awaitKeyQueued(t testing.TB, server *redistest.Server, key string, n int64) {
 	t.Helper()
 	require.Eventually(t, func() bool {
 		return server.Client().ZCard(t.Context(), "reqlock:{"+key+"}:queue").Val() == n

@@ -13,6 +13,9 @@ end
 -- a live process. work must not be empty. except lists tokens to skip, each between spaces.
 local function find_same_work(token, owner, waiters, work, inbox_prefix, except, now_us)
   local function matches(other)
+    if not string.find(other, work, 1, true) then -- parse_token is too slow for a long queue
+      return false
+    end
     local address, other_work = parse_token(other)
     return other_work == work and other ~= token and not string.find(except, ' ' .. other .. ' ', 1, true)
       and is_alive(inbox_prefix .. address)
