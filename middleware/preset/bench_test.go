@@ -82,12 +82,15 @@ func presetNamed(b *testing.B, name string, locks lock.Locker) *middleware.Guard
 		opts = append(opts, middleware.WithQuota(budget))
 	}
 
-	g, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: keyfuncs.Path}, opts...)
+	var g *middleware.Guard
+	var err error
 	switch name {
 	case "Payments":
 		g, err = preset.Payments(locks, payments)
 	case "DoubleClick":
 		g, err = preset.DoubleClick(locks, withdrawals)
+	default:
+		g, err = preset.Chat(locks, preset.ChatConfig{User: user, Session: keyfuncs.Path}, opts...)
 	}
 	require.NoError(b, err)
 	return g

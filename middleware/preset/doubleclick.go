@@ -41,7 +41,7 @@ const (
 // DoubleClick returns the guard for a route whose clients send no Idempotency-Key. Requests for one
 // resource run one after another. An equal request of the same user gets the first response, while
 // the first request runs and for c.Window afterwards. If a request does have an Idempotency-Key, its
-// response is replayed for 24 hours.
+// response is replayed for 24 hours. The package comment has a sample, and lists further precautions.
 //
 // An intended repetition gets the first response too, even a 402. So the preset suits a route that
 // creates or debits, and not a read, a toggle or an edit. Cookies are not replayed, so it does not suit
