@@ -11,6 +11,7 @@ import (
 	"io"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -23,8 +24,9 @@ type response struct {
 	reason   string // of a denial or an error event
 	events   []string
 	lastID   string
-	stopped  bool // the result of a Stop
-	cleanEnd bool // whether the body has ended without an error
+	run      string // the header Run of a webhook's response, which can have no body
+	stopped  bool   // the result of a Stop
+	cleanEnd bool   // whether the body has ended without an error
 }
 
 // looksComplete reports whether the client would accept the response.
@@ -48,20 +50,18 @@ type responseBody struct {
 
 var finalReasons = []string{"interrupted", "outcome_unknown", "cut_short", "insufficient_quota", "stream_gone", "reused"}
 
+const retryPause = time.Second
+
 // send retries or resumes a message until its response is complete or final.
 func (s *simulation) send(c sender) (resp response) {
 	for attempt := range c.attempts {
 		if attempt > 0 {
-			c.pod, c.leaveAfter, c.timeout = (c.pod+1)%podCount, 0, 0
-			time.Sleep(time.Second)
+			c = c.retry()
+			time.Sleep(retryPause)
 		}
 
 		req := c.newRequest(http.MethodPost, "", must(json.Marshal(c.body)))
-		req.Header.Set("Idempotency-Key", c.operation.idempotencyKey)
-		req.Header.Set("X-Request-Id", c.id) // for the history; no guard compares this header
-		if c.timeout > 0 {
-			req.Header.Set("Timeout", c.timeout.String())
-		}
+		c.addHeaders(req, resp)
 		if resp.lastID != "" {
 			req = c.newRequest(http.MethodGet, "/stream", nil)
 			req.Header.Set("Last-Event-ID", resp.lastID)
@@ -78,12 +78,36 @@ func (s *simulation) send(c sender) (resp response) {
 			resp.cleanEnd = resp.cleanEnd && len(resp.events) == c.steps
 		}
 
-		s.locked(func() { s.checkResponse(c.message, resp) })
+		s.locked(func() {
+			s.checkResponse(c.message, resp)
+			if c.hasWindow() {
+				s.checkWindowEnds(c.message, resp, start)
+			}
+		})
 		if resp.looksComplete() || slices.Contains(finalReasons, resp.reason) {
 			break
 		}
 	}
 	return resp
+}
+
+// retry returns the sender of the next attempt, which goes to the next pod and waits for its response.
+func (c sender) retry() sender {
+	return sender{message: c.message, pod: (c.pod + 1) % podCount, attempts: c.attempts}
+}
+
+// addHeaders adds the headers of one attempt. previous is the response to the attempt before it.
+func (c sender) addHeaders(req *http.Request, previous response) {
+	if key := c.operation.idempotencyKey; key != "" {
+		req.Header.Set("Idempotency-Key", key)
+	}
+	if c.timeout > 0 {
+		req.Header.Set("Timeout", c.timeout.String())
+	}
+
+	// These headers are for the history. No guard compares them.
+	req.Header.Set("X-Request-Id", c.id)
+	req.Header.Set("Previous-Status", strconv.Itoa(previous.status))
 }
 
 // hasNamedStop reports whether the guard of m can store Stops.
@@ -167,6 +191,7 @@ func (s *simulation) roundTrip(c sender, req *http.Request, resp *response) {
 
 func (r *response) read(received *http.Response) error {
 	r.status = received.StatusCode
+	r.run = received.Header.Get("Run")
 	if received.Header.Get("Content-Type") == "text/event-stream" {
 		return r.readEvents(received.Body)
 	}

@@ -6,16 +6,37 @@
 //
 //	go test ./internal/checks/simulation -run Guarantees/redislock/quorum -seed 7 -count 10
 //
-// One pod uses gin, and two TTLs compete for the same keys. Some messages share their Idempotency-Key
-// with a message of another user, or with one that has another body.
+// The simulation runs both Redis Lockers with one server, a quorum and shards. One pod uses gin, and two
+// TTLs compete for the same keys. There are three workloads, and -run selects one by its heading below.
+//
+// # Guarantees
+//
+// This workload mixes plain guards, jobs, preset.Chat and preset.Payments. Some messages share their
+// Idempotency-Key with a message of another user, or with one that has another body.
 //
 // Jobs under lock.Do and lock.AcquireAll compete with plain, nested and detached handlers for the same
 // keys. A request without a guard starts each job. Some holders re-enter their keys with lock.Do.
 //
-// The simulation runs both Redis Lockers with one server, a quorum and shards. It checks:
+// The workload checks:
 //
 //   - exclusion, fences, responses, replays, Stops, budgets, slots, once and recovery;
 //   - that each live lease matches the store, and no key stays locked;
 //   - that a disconnect cancels a WithDetach handler only at its limit;
 //   - that a confirmed Stop reaches the holder once Redis is healthy.
+//
+// # DoubleClick
+//
+// Clients send equal requests to preset.DoubleClick while the first one runs, within the window, and
+// after the window. The workload counts the debits of each message. A second debit needs one of the
+// reasons in excuseForDebit. A click after the window must not get an old response.
+//
+// # Webhook
+//
+// Senders deliver each event to preset.Webhook on several pods, concurrently and with different bodies.
+// Some senders disconnect, some signatures are wrong, and some handlers fail. The workload checks:
+//
+//   - that an acknowledged event has had its effect;
+//   - that an event runs again only for one of the reasons in excuseForEvent;
+//   - that a delivery with a wrong signature gets 401, and never reaches the handler;
+//   - that each event is acknowledged after the faults have ended.
 package simulation

@@ -49,6 +49,42 @@ func (s *simulation) pay(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
+// A failure is a way in which a handler fails although nothing has cancelled it.
+type failure string
+
+const (
+	clientError failure = "status 400"
+	serverError failure = "status 500"
+	panicked    failure = "panic"
+	aborted     failure = "abort"
+	stalled     failure = "stall until the time limit"
+)
+
+// plannedPanic is the value of the failure panicked.
+const plannedPanic = "the planned panic of a handler"
+
+// takeFailure assigns the next planned failure of its message to r. It returns that failure, or "".
+func (s *simulation) takeFailure(r *run) failure {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	m := r.message
+	if len(m.failures) == 0 || !r.visit.pod.alive() {
+		return ""
+	}
+
+	r.failure = m.failures[0]
+	m.failures = m.failures[1:]
+	s.logf("%v fails: %s", r, r.failure)
+	return r.failure
+}
+
+func respondWithError(w http.ResponseWriter, status int, code string) {
+	var body responseBody
+	body.Error.Code = code
+	respond(w, status, body)
+}
+
 func respond(w http.ResponseWriter, status int, body responseBody) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
@@ -139,6 +175,7 @@ func (s *simulation) beginRun(ctx context.Context, m *message) *run {
 	}
 	s.checkCapacity(r)
 	s.runs = append(s.runs, r)
+	v.run = r
 	return r
 }
 

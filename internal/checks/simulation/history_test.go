@@ -38,6 +38,9 @@ type run struct {
 	settling       bool      // whether the handler has begun to end its reservation
 	finished       bool      // whether the handler has done all its work
 	cause          error     // the cause of ctx when the handler returned
+
+	debited bool    // whether the handler of a click has had its effect
+	failure failure // the planned failure that has followed the work, or ""
 }
 
 func (r *run) String() string {
@@ -60,6 +63,25 @@ func (r *run) outlivedClient() bool {
 	return !r.ended.IsZero() && !r.visit.disconnected.IsZero() && r.workedUntil().After(r.visit.disconnected)
 }
 
+// recordDue returns the time by which the pod must have stored the record of a past run. After a fault,
+// the pod has one healthy TTL, because it must reconnect first.
+func (r *run) recordDue() time.Time {
+	due := r.ended.Add(20 * latency)
+	if p := r.visit.pod; p.disturbed(r.ended.Add(-ttl), due) {
+		return p.endOfHealthyTTL(r.ended)
+	}
+	return due
+}
+
+// diedBeforeRecord reports whether the pod died during the request, or while a fault could delay the record.
+func (r *run) diedBeforeRecord() bool {
+	p, left := r.visit.pod, r.visit.left
+	if !p.aliveAt(left) {
+		return true
+	}
+	return p.disturbed(r.ended.Add(-ttl), left) && !p.outlived(r.ended)
+}
+
 // working reports whether the handler runs and has not been cancelled.
 func (r *run) working() bool { return r.ended.IsZero() && r.visit.pod.alive() && r.ctx.Err() == nil }
 
@@ -73,6 +95,8 @@ func (r *run) holding(key string) bool {
 type visit struct {
 	pod           *pod
 	message       *message // nil for a Stop or a resume
+	run           *run     // nil unless the handler has started
+	retriesA503   bool     // whether the client's previous attempt got 503
 	arrived, left time.Time
 	deadline      time.Time // the outer deadline, or zero
 	disconnected  time.Time // the end of net/http's context: the disconnect, or else the end of the request
@@ -111,6 +135,14 @@ func (h *history) noteFault(kind faultKind, format string, args ...any) {
 func (h *history) findMessage(match func(*message) bool) *message {
 	if i := slices.IndexFunc(h.messages, match); i >= 0 {
 		return h.messages[i]
+	}
+	return nil
+}
+
+// findRun returns the run with the given ID, or nil.
+func (h *history) findRun(id string) *run {
+	if i := slices.IndexFunc(h.runs, func(r *run) bool { return r.id == id }); i >= 0 {
+		return h.runs[i]
 	}
 	return nil
 }

@@ -75,9 +75,7 @@ func (s *simulation) serveJob(do job) http.HandlerFunc {
 			return
 		}
 
-		var body responseBody
-		body.Error.Code = reasonFor(r.Context(), m, err)
-		respond(w, http.StatusServiceUnavailable, body)
+		respondWithError(w, http.StatusServiceUnavailable, reasonFor(r.Context(), m, err))
 	}
 }
 

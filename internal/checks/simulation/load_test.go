@@ -21,6 +21,9 @@ const (
 	chatRoute      route = "chat" // preset.Chat with a budget and slots; on a quorum only join, replay and the budget
 	paymentRoute   route = "payment"
 
+	clickRoute   route = "click"   // preset.DoubleClick
+	webhookRoute route = "webhook" // preset.Webhook
+
 	detachRoute       route = "detach"
 	nestedRoute       route = "nested"       // two guards
 	nestedDetachRoute route = "nesteddetach" // two guards, with WithDetach on the outer one
@@ -34,7 +37,9 @@ const (
 var routes = []route{lockRoute, interruptRoute, joinRoute, chatRoute, chatRoute, paymentRoute, onceRoute}
 
 // recorded reports whether a retry gets the result of the first attempt.
-func (r route) recorded() bool { return r == chatRoute || r == paymentRoute || r == onceRoute }
+func (r route) recorded() bool {
+	return slices.Contains([]route{chatRoute, paymentRoute, clickRoute, webhookRoute, onceRoute}, r)
+}
 
 // detached reports whether the route has WithDetach.
 func (r route) detached() bool { return r == detachRoute || r == nestedDetachRoute }
@@ -58,13 +63,17 @@ type message struct {
 	reenters      bool // the handler does each step inside lock.Do
 	losesLease    bool // the handler's pod loses Redis for longer than the TTL
 
-	served bool // whether a client has received a complete response; guarded by the simulation's mutex
+	success success // the response of a webhook's handler
+
+	// The simulation's mutex guards these fields.
+	failures []failure // the failures of the next runs that do all their steps
+	served   bool      // whether a client has received a complete response
 }
 
 // An operation is an Idempotency-Key in the scope of one guard key. Its messages share one record
 // and one named Stop, so at most one of them may run on a recorded route.
 type operation struct {
-	idempotencyKey string
+	idempotencyKey string // "" if the client sends none
 
 	// The start and the successful end of a Stop, or zero. The simulation's mutex guards them.
 	stopSent, stopped time.Time

@@ -23,7 +23,7 @@ import (
 const (
 	latency  = 500 * time.Microsecond // of each direction of a healthy link
 	wait     = 2 * time.Second
-	maxHold  = 2 * ttl // of a payment
+	maxHold  = 2 * ttl // of a payment or a webhook
 	poolSize = 3
 
 	detachLimit = ttl / 2
@@ -31,12 +31,13 @@ const (
 
 // A pod is one process of the service, from its start to its death.
 type pod struct {
-	name   string
-	locks  locker
-	budget *quota.Budget
-	pool   *slots.Pool // nil on a quorum
-	server *http.Server
-	client *http.Client // sends requests to this pod
+	name    string
+	usesGin bool
+	locks   locker
+	budget  *quota.Budget
+	pool    *slots.Pool // nil on a quorum
+	server  *http.Server
+	client  *http.Client // sends requests to this pod
 
 	clients, redis *bubble.Link
 
@@ -85,8 +86,9 @@ func (s *simulation) startPod(index int) *pod {
 		p.pool = must(slots.New(p.locks, slots.Config{Name: "model", Size: poolSize, Wait: wait}))
 	}
 
+	p.usesGin = index == ginPod
 	newRouter := s.newServeMux
-	if index == ginPod {
+	if p.usesGin {
 		newRouter = s.newGinRouter
 	}
 	routers := make(routersByTTL)
@@ -139,7 +141,9 @@ type serverLog struct{ *simulation }
 
 func (l serverLog) Write(line []byte) (int, error) {
 	// outerMiddleware sets its status without knowing whether the response has begun.
-	assert.True(l.t, strings.Contains(string(line), "superfluous response.WriteHeader"), "%s", line)
+	secondStatus := strings.Contains(string(line), "superfluous response.WriteHeader")
+	planned := strings.Contains(string(line), plannedPanic)
+	assert.True(l.t, secondStatus || planned, "%s", line)
 	return len(line), nil
 }
 

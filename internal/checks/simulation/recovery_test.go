@@ -10,11 +10,7 @@ import (
 // checkRecovery checks that no key, slot or concurrent request is left over, and that every pod
 // serves every route at the first attempt.
 func (s *simulation) checkRecovery() {
-	for key := range s.usedKeys() {
-		if token, left := s.storedLock(key); token != "" {
-			s.locked(func() { s.violation("the key %s is still locked for %v", key, left) })
-		}
-	}
+	s.checkKeysAreFree()
 
 	for pod := range podCount {
 		for i, r := range slices.Concat(routes, []route{detachRoute, nestedRoute, nestedDetachRoute, doRoute, acquireAllRoute}) {
@@ -31,6 +27,14 @@ func (s *simulation) checkRecovery() {
 
 	if s.hasStreams() {
 		s.checkSlotsAreFree()
+	}
+}
+
+func (s *simulation) checkKeysAreFree() {
+	for key := range s.usedKeys() {
+		if token, left := s.storedLock(key); token != "" {
+			s.locked(func() { s.violation("the key %s is still locked for %v", key, left) })
+		}
 	}
 }
 

@@ -138,3 +138,20 @@ func (s *simulation) checkRuns() {
 		}
 	}
 }
+
+// checkRepeats checks that excuse allows each pair of runs, and counts the excuses. The runs belong to
+// one message, and are in the order of their starts. The caller holds the mutex.
+func (s *simulation) checkRepeats(runs []*run, excuse func(earlier, later *run) string, counts map[string]int) {
+	for i, later := range runs {
+		for _, earlier := range runs[:i] {
+			reason := excuse(earlier, later)
+			if reason == "" {
+				s.violation("%v has repeated the work of %v, and arrived %v after its end", later, earlier, later.visit.arrived.Sub(earlier.ended))
+				continue
+			}
+
+			counts[reason]++
+			s.logf("%v may repeat the work of %v: %s", later, earlier, reason)
+		}
+	}
+}

@@ -30,14 +30,18 @@ type guards struct {
 }
 
 func (s *simulation) newGuards(p *pod, leaseTTL time.Duration) guards {
-	options := func(more ...middleware.Option) []middleware.Option {
-		return append(more, middleware.WithTTL(leaseTTL), middleware.WithWait(wait), middleware.WithCaller(user),
-			middleware.WithDeny(middleware.OpenAIErrors), middleware.WithObserver(s.observer(p)))
+	common := func(more ...middleware.Option) []middleware.Option {
+		return append(more, middleware.WithTTL(leaseTTL), middleware.WithDeny(middleware.OpenAIErrors), middleware.WithObserver(s.observer(p)))
+	}
+	options := func(more ...middleware.Option) []middleware.Option { // DoubleClick and Webhook keep their own wait and caller.
+		return append(common(more...), middleware.WithWait(wait), middleware.WithCaller(user))
 	}
 
 	sharer := must(join.For(p.locks))
 	outageWait := middleware.WithOutageWait(ttl / 2)
 	payments := preset.PaymentsConfig{User: user, Resource: pathKey}
+	clicks := preset.DoubleClickConfig{User: user, Resource: pathKey, Window: clickWindow}
+	webhooks := preset.WebhookConfig{Source: "billing", EventID: keyfuncs.JSON("EventID"), Verify: verifySignature}
 	plain := must(middleware.NewGuard(p.locks, pathKey, options()...))
 	detaching := must(middleware.NewGuard(p.locks, pathKey, options(middleware.WithDetach(detachLimit))...))
 	runner := must(once.New(p.locks, "jobs", time.Hour, once.WithTTL(leaseTTL), once.WithWait(wait), once.WithObserver(s.observer(p))))
@@ -50,6 +54,8 @@ func (s *simulation) newGuards(p *pod, leaseTTL time.Duration) guards {
 			joinRoute:      must(middleware.NewGuard(p.locks, pathKey, options(middleware.WithJoin(sharer))...)),
 			paymentRoute:   must(preset.Payments(p.locks, payments, options(outageWait, middleware.WithMaxHold(maxHold))...)),
 			chatRoute:      s.chatGuard(p, options(outageWait, middleware.WithQuota(p.budget))),
+			clickRoute:     must(preset.DoubleClick(p.locks, clicks, common(outageWait)...)),
+			webhookRoute:   must(preset.Webhook(p.locks, webhooks, common(outageWait, middleware.WithMaxHold(maxHold))...)),
 		},
 		outer: map[route]*middleware.Guard{nestedRoute: plain, nestedDetachRoute: detaching},
 		inner: must(middleware.NewGuard(p.locks, keyfuncs.Header("Second-Key"), options()...)),
@@ -66,10 +72,16 @@ func (s *simulation) chatGuard(p *pod, options []middleware.Option) *middleware.
 }
 
 func (s *simulation) handler(r route) http.HandlerFunc {
-	if r == paymentRoute {
+	switch r {
+	case paymentRoute:
 		return s.pay
+	case clickRoute:
+		return s.withdraw
+	case webhookRoute:
+		return s.processEvent
+	default:
+		return s.stream
 	}
-	return s.stream
 }
 
 func (s *simulation) newServeMux(p *pod, g guards) http.Handler {
@@ -138,6 +150,7 @@ func (s *simulation) outerMiddleware(p *pod, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		id := r.Header.Get("X-Request-Id")
 		v := &visit{pod: p, arrived: time.Now(), fences: make(map[string]uint64), lost: make(map[string]bool)}
+		v.retriesA503 = r.Header.Get("Previous-Status") == "503"
 		s.locked(func() {
 			v.message = s.findMessage(func(m *message) bool { return m.id == id })
 			s.visits = append(s.visits, v)

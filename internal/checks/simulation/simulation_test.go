@@ -36,8 +36,19 @@ func TestMain(m *testing.M) {
 }
 
 func TestGuaranteesHoldUnderFaults(t *testing.T) {
-	simulateBackends(t, *seedFlag)
+	simulateBackends(t, *seedFlag, (*simulation).runMixedLoad)
 }
+
+func TestDoubleClickDebitsOnceUnderFaults(t *testing.T) {
+	simulateBackends(t, *seedFlag, (*simulation).runClicks)
+}
+
+func TestWebhookProcessesEachEventUnderFaults(t *testing.T) {
+	simulateBackends(t, *seedFlag, (*simulation).runWebhooks)
+}
+
+// A workload sends requests, injects faults, stops the pods and checks the history.
+type workload func(*simulation, *rand.Rand)
 
 // A backend is a kind of Locker on an arrangement of servers.
 type backend struct {
@@ -48,17 +59,17 @@ type backend struct {
 // hasStreams reports whether the back end has resume, named Stops and slots.
 func (b backend) hasStreams() bool { return b.topology != bubble.Quorum }
 
-func simulateBackends(t *testing.T, seed uint64) {
+func simulateBackends(t *testing.T, seed uint64, load workload) {
 	for _, locker := range []string{"redislock", "redsynclock"} {
 		for _, topology := range bubble.Topologies {
 			t.Run(fmt.Sprintf("%s/%s/seed=%d", locker, topology, seed), func(t *testing.T) {
-				bubble.Test(t, func(t *testing.T) { simulate(t, backend{locker, topology}, seed) })
+				bubble.Test(t, func(t *testing.T) { simulate(t, backend{locker, topology}, seed, load) })
 			})
 		}
 	}
 }
 
-// A simulation is one seed on one back end.
+// A simulation is one workload with one seed on one back end.
 type simulation struct {
 	backend
 	t     *testing.T
@@ -70,14 +81,20 @@ type simulation struct {
 	history
 }
 
-func simulate(t *testing.T, b backend, seed uint64) {
+func simulate(t *testing.T, b backend, seed uint64, load workload) {
 	s := &simulation{backend: b, t: t, store: bubble.NewStore(t, b.topology), history: newHistory()}
 	defer s.report(seed)
 	for i := range s.pods {
 		s.pods[i] = s.startPod(i)
 	}
+
 	// Each back end gets different requests and faults from one seed.
 	random := rand.New(rand.NewPCG(seed, uint64(len(b.locker))<<16|uint64(b.topology[0])<<8|uint64(b.topology[1])))
+	load(s, random)
+}
+
+// runMixedLoad is the workload of the plain guards, the jobs, preset.Chat and preset.Payments.
+func (s *simulation) runMixedLoad(random *rand.Rand) {
 	s.scheduleFaults(random, s.scheduleLoad(random))
 	s.tasks.Wait()
 	s.checkProgress()
@@ -87,10 +104,14 @@ func simulate(t *testing.T, b backend, seed uint64) {
 	s.checkRecords()
 	time.Sleep(time.Second) // a client gets the final event before the charge is stored
 	s.checkBudgets()
+	s.stopPods()
+	s.checkRuns()
+}
+
+func (s *simulation) stopPods() {
 	for _, p := range s.pods {
 		p.stop()
 	}
-	s.checkRuns()
 }
 
 // after runs task on a new goroutine after a delay.

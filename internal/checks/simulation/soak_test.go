@@ -13,6 +13,9 @@ var soakTime = flag.Duration("soak", 10*time.Minute, "time for which new seeds a
 
 func TestGuaranteesHoldForNewSeeds(t *testing.T) {
 	for start := time.Now(); time.Since(start) < *soakTime && !t.Failed(); {
-		simulateBackends(t, 1+rand.Uint64N(1e9))
+		seed := 1 + rand.Uint64N(1e9)
+		t.Run("Guarantees", func(t *testing.T) { simulateBackends(t, seed, (*simulation).runMixedLoad) })
+		t.Run("DoubleClick", func(t *testing.T) { simulateBackends(t, seed, (*simulation).runClicks) })
+		t.Run("Webhook", func(t *testing.T) { simulateBackends(t, seed, (*simulation).runWebhooks) })
 	}
 }

@@ -1,0 +1,212 @@
+package simulation_test
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"time"
+)
+
+const (
+	clickWindow = ttl // as in the defaults of preset.DoubleClick
+	clickBursts = 40
+)
+
+// runClicks is the workload of preset.DoubleClick.
+func (s *simulation) runClicks(random *rand.Rand) {
+	var busy []moment
+	for burst := range clickBursts {
+		busy = append(busy, s.scheduleClicks(random, fmt.Sprint(clickRoute, burst))...)
+	}
+	s.scheduleFaults(random, busy)
+	s.scheduleDelayedRecords()
+	s.tasks.Wait()
+
+	time.Sleep(recoveryTime)
+	s.checkKeysAreFree()
+	s.stopPods()
+	s.locked(s.checkDebits)
+}
+
+// scheduleClicks sends one message up to three times. Sometimes a different message competes for its key.
+func (s *simulation) scheduleClicks(random *rand.Rand, key string) (busy []moment) {
+	m := s.newClick(random, key)
+	start := between(random, 0, duration)
+	end := start + m.length()
+
+	first := sender{message: m, pod: random.IntN(podCount), attempts: 3}
+	switch early, dice := between(random, latency, m.length()+8*latency), random.IntN(12); {
+	case dice == 0:
+		first.timeout = early
+	case dice < 5: // A browser drops its first request, and does not retry it.
+		first.leaveAfter = early
+		first.attempts = 1
+	}
+	s.after(start, func() { s.send(first) })
+
+	// The end is listed twice, so that more faults meet the write of the record.
+	busy = []moment{{start, first.pod}, {end, first.pod}, {end, first.pod}}
+
+	// One duplicate meets the running handler. Another arrives in the window, or after it.
+	for _, at := range []time.Duration{between(random, start, end), between(random, end, end+clickWindow*3/2)} {
+		if random.IntN(4) > 0 {
+			duplicate := sender{message: m, pod: random.IntN(podCount), attempts: 3}
+			s.after(at, func() { s.send(duplicate) })
+			busy = append(busy, moment{at, duplicate.pod})
+		}
+	}
+
+	if random.IntN(3) == 0 {
+		s.scheduleSimilarClick(random, m, between(random, start, end))
+	}
+	return busy
+}
+
+// scheduleSimilarClick sends a message with the key of original, and with another body or another user.
+func (s *simulation) scheduleSimilarClick(random *rand.Rand, original *message, at time.Duration) {
+	m := s.newClick(random, original.key)
+	if random.IntN(2) == 0 {
+		m.user = "other"
+		m.body = original.body
+	}
+
+	c := sender{message: m, pod: random.IntN(podCount), attempts: 2}
+	s.after(at, func() { s.send(c) })
+}
+
+// scheduleDelayedRecords disconnects each pod from Redis as a first click's handler ends, while the second
+// click waits on another pod. The outage is too short to cost the lease. It follows all other faults,
+// so that each simulation has it.
+func (s *simulation) scheduleDelayedRecords() {
+	const outageLength = time.Second
+	outage := disturbance{kind: refusal, servers: s.allServers()}
+
+	for pod := range podCount {
+		m := s.newMessage(clickRoute, fmt.Sprint("delayed", pod))
+		m.operation.idempotencyKey = ""
+		m.stepTime = 300 * time.Millisecond
+
+		at := duration + time.Duration(4+pod)*ttl
+		first := sender{message: m, pod: pod, attempts: 1}
+		s.after(at, func() { s.send(first) })
+		s.after(at+m.length()/3, func() { s.send(first.retry()) })
+		s.after(at+m.length(), func() { s.injectFault([]int{pod}, outage, outageLength) })
+	}
+}
+
+func (s *simulation) newClick(random *rand.Rand, key string) *message {
+	m := s.newMessage(clickRoute, key)
+	m.chooseWork(random)
+	if random.IntN(10) == 0 {
+		m.failures = []failure{serverError}
+	}
+	if random.IntN(8) > 0 {
+		m.operation.idempotencyKey = ""
+	}
+	return m
+}
+
+// hasWindow reports whether the record of m expires after clickWindow.
+func (m *message) hasWindow() bool { return m.route == clickRoute && m.operation.idempotencyKey == "" }
+
+// withdraw debits at the end of its first step. If it is cancelled, it responds with 500.
+func (s *simulation) withdraw(w http.ResponseWriter, r *http.Request) {
+	v := visitFrom(r.Context())
+	var events []string
+	finished := s.work(r.Context(), s.messageOf(r), func(event string, _ bool) {
+		if len(events) == 0 {
+			s.debit(v.run)
+		}
+		events = append(events, event)
+	})
+
+	if !finished {
+		respondWithError(w, http.StatusInternalServerError, "failed")
+		return
+	}
+	if planned := s.takeFailure(v.run); planned == serverError {
+		respondWithError(w, http.StatusInternalServerError, "failed")
+		return
+	}
+	respond(w, http.StatusCreated, responseBody{Events: events})
+}
+
+// debit records the effect of r, unless its pod is dead.
+func (s *simulation) debit(r *run) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if r.visit.pod.alive() {
+		r.debited = true
+		s.logf("%v debits", r)
+	}
+}
+
+// checkDebits checks each pair of debits of one message. The caller holds the mutex.
+func (s *simulation) checkDebits() {
+	served := 0
+	excuses := make(map[string]int)
+	for _, m := range s.messages {
+		debits := s.runsWhere(func(r *run) bool { return r.message == m && r.debited })
+		s.checkRepeats(debits, excuseForDebit, excuses)
+		if m.served {
+			served++
+		}
+	}
+
+	s.t.Logf("served %d of %d messages; repeated debits: %v", served, len(s.messages), excuses)
+	if served*2 < len(s.messages) {
+		s.violation("only %d of %d messages were served", served, len(s.messages))
+	}
+}
+
+// excuseForDebit returns the documented limit of preset.DoubleClick that allows the later debit, or "".
+// A disconnect is no excuse. A delayed record is no excuse either, because the key stays locked until
+// the record is stored.
+func excuseForDebit(earlier, later *run) string {
+	if earlier.failure == serverError {
+		return "status 500"
+	}
+	if !earlier.message.hasWindow() {
+		return ""
+	}
+
+	first := earlier.visit
+	windowEnd := earlier.ended.Add(clickWindow - 2*latency) // The lookup takes a round trip.
+	switch {
+	case !later.visit.arrived.Before(windowEnd):
+		return "after the window"
+	case !first.deadline.IsZero() && !first.deadline.After(earlier.ended):
+		return "outer deadline"
+	case first.lost[earlier.message.key]:
+		return "lost lease"
+	case earlier.diedBeforeRecord() && !first.pod.aliveAt(later.started):
+		return "crash"
+	case later.missedWindowInOutage(windowEnd):
+		return "window ended in an outage"
+	case later.visit.retriesA503:
+		return "retry after 503"
+	default:
+		return ""
+	}
+}
+
+// missedWindowInOutage reports whether a fault of its own pod kept r from reading a record that expired
+// at windowEnd. A request that has waited for more than a window must get 503 instead.
+func (r *run) missedWindowInOutage(windowEnd time.Time) bool {
+	v := r.visit
+	waited := r.started.Sub(v.arrived)
+	return r.started.After(windowEnd) && waited <= clickWindow && v.pod.disturbed(v.arrived.Add(-ttl), windowEnd)
+}
+
+// checkWindowEnds checks that a click after the window does not get an old response. After a fault, the
+// window starts when the pod has stored the record. The caller holds the mutex.
+func (s *simulation) checkWindowEnds(m *message, resp response, sent time.Time) {
+	r := s.findRun(resp.runID())
+	if r == nil {
+		return
+	}
+
+	if late := sent.Sub(r.recordDue()) - clickWindow; late > 0 {
+		s.violation("%s has received the response of %v, %v after the window", m.id, r, late)
+	}
+}
