@@ -2,6 +2,7 @@ package docstest_test
 
 import (
 	"net/http"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -20,10 +21,12 @@ import (
 )
 
 // newTenantService uses the tenant sample of docs/guides/locking.md in the guards of the other
-// guides. Every request is from user 1, and every handler responds with the name of its tenant.
+// guides. Every request is from tenantUser. Each handler responds with the name of its tenant, or with its key.
 func newTenantService(t *testing.T) http.Handler {
 	tenant := ginlock.Value("tenantID") // checked and set by your authentication
 	user := keyfuncs.Join(tenant, ginlock.Value("userID"))
+	key := keyfuncs.Join(keyfuncs.Const("user"), user)
+	payee := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Join(tenant, keyfuncs.UUID(keyfuncs.JSON("to")))) // nested, like key
 	order := keyfuncs.Join(keyfuncs.Const("order"), tenant, keyfuncs.Int(keyfuncs.PathValue("order")))
 
 	locks := memlock.New()
@@ -36,7 +39,7 @@ func newTenantService(t *testing.T) http.Handler {
 
 	authenticate := func(c *gin.Context) {
 		c.Set("tenantID", c.GetHeader("X-Tenant"))
-		c.Set("userID", 1)
+		c.Set("userID", tenantUser)
 	}
 	respond := func(c *gin.Context) { c.String(http.StatusCreated, c.GetString("tenantID")) }
 	stream := func(c *gin.Context) {
@@ -52,10 +55,39 @@ func newTenantService(t *testing.T) http.Handler {
 	router.POST("/orders/:order/pay", ginlock.Wrap(payments), respond)
 	router.POST("/chats/:chat/messages", ginlock.Wrap(chat), stream)
 	router.GET("/chats/:chat/stream", ginlock.Resume(chat))
+	router.POST("/withdrawals", ginlock.New(locks, key), gin.WrapF(writeKey))
+	router.POST("/transfers", ginlock.New(locks, payee), gin.WrapF(writeKey))
+	router.POST("/orders/:order/ship", ginlock.New(locks, order), gin.WrapF(writeKey))
 	return router
 }
 
+func keysOfATenantsJob(tenantID, userID, orderID string) (user, order string) {
+	userKey := keyfuncs.Key("user", keyfuncs.Key(tenantID, userID))
+	orderKey := keyfuncs.Key("order", tenantID, orderID)
+	return userKey, orderKey
+}
+
+const tenantUser = "aaaaaaaa-0000-4000-8000-000000000001"
+
 var tenants = []string{"north", "south"}
+
+func TestRoutesAndJobsOfATenantLockTheSameKeys(t *testing.T) {
+	// These keys are released, so they must not change.
+	const userKey = "user:north%3A" + tenantUser
+	const orderKey = "order:north:42"
+
+	service := newTenantService(t)
+	north := sitetest.Set("X-Tenant", "north")
+	toUser := sitetest.Body(`{"to":"` + strings.ToUpper(tenantUser) + `"}`)
+
+	assert.Equal(t, userKey, call(service, "POST /withdrawals", north).Body.String())
+	assert.Equal(t, userKey, call(service, "POST /transfers", north, toUser).Body.String())
+	assert.Equal(t, orderKey, call(service, "POST /orders/042/ship", north).Body.String())
+
+	userOfJob, orderOfJob := keysOfATenantsJob("north", tenantUser, "42")
+	assert.Equal(t, userKey, userOfJob)
+	assert.Equal(t, orderKey, orderOfJob)
+}
 
 func TestEachTenantGetsItsOwnResponse(t *testing.T) {
 	service := newTenantService(t)

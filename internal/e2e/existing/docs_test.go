@@ -259,23 +259,29 @@ func addConnectService(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func,
 	mux.Handle(procedure, httplock.New(locks, key, middleware.WithDeny(deny))(service))
 }
 
-func envelopeGuard(locks lock.Locker, key, user keyfuncs.Func) (gin.HandlerFunc, error) {
-	recorder, err := replay.For(locks, 24*time.Hour, replay.WithStorable(func(r replay.Response) bool {
+func addEnvelopeRoute(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func, createOrder gin.HandlerFunc) error {
+	storable := func(r replay.Response) bool {
 		var body struct{ Code string }
 		_ = json.Unmarshal(r.Body, &body) // An unreadable response is recorded.
 		return replay.Storable(r) && body.Code != "try_again"
-	}))
+	}
+	recorder, err := replay.For(locks, 24*time.Hour, replay.WithStorable(storable),
+		replay.WithUnkeyed(10*time.Second), replay.WithPrivate()) // Without these, a double click runs twice.
 	if err != nil {
-		return nil, err
+		return err
 	}
 	deny := func(w http.ResponseWriter, _ *http.Request, d middleware.Denial) {
 		w.Header().Set("Content-Type", "application/json")
 		w.WriteHeader(http.StatusOK) // An ordinary API writes d.Status.
 		_ = json.NewEncoder(w).Encode(map[string]any{"code": d.Reason, "message": d.Detail})
 	}
-	guarded := ginlock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user),
-		middleware.WithDetach(time.Minute), middleware.WithDeny(deny))
-	return guarded, nil
+	guard, err := preset.DoubleClick(locks, preset.DoubleClickConfig{User: user, Resource: key},
+		middleware.WithReplay(recorder), middleware.WithDeny(deny))
+	if err != nil {
+		return err
+	}
+	router.POST("/orders", ginlock.Wrap(guard), createOrder)
+	return nil
 }
 
 func addGateway(mux *http.ServeMux, upstream *url.URL, providerKey string, authenticate func(http.Handler) http.Handler, user keyfuncs.Func, budget *quota.Budget) {

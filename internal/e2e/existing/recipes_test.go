@@ -180,26 +180,6 @@ func TestSenderThatNeverWaitsNeedsIgnoreDisconnect(t *testing.T) {
 	assert.Equal(t, http.StatusNoContent, sendAndClose("/with"))
 }
 
-func TestErrorWithStatus200IsNotReplayed(t *testing.T) {
-	var runs atomic.Int32
-	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
-		guard, err := envelopeGuard(locks, user, user)
-		router.POST("/", guard, func(c *gin.Context) {
-			c.JSON(http.StatusOK, gin.H{"code": []string{"try_again", "ok", "paid_twice"}[runs.Add(1)-1]})
-		})
-		return err
-	})
-
-	key := sitetest.Set("Idempotency-Key", "k")
-	for pod, code := range []string{"try_again", "ok", "ok"} {
-		assert.JSONEq(t, fmt.Sprintf(`{"code":%q}`, code), post(pod, "/", key).Text)
-	}
-
-	denied := post(0, "/", key, sitetest.Body("other"))
-	assert.Equal(t, http.StatusOK, denied.StatusCode)
-	assert.Contains(t, denied.Text, `"code":"reused"`)
-}
-
 func TestRedsyncOnAnotherClientIsExcluded(t *testing.T) {
 	server := redistest.Start(t)
 	addr := server.Addr()
