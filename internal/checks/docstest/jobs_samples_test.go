@@ -18,7 +18,9 @@ import (
 // This file holds the code of docs/guides/jobs.md.
 
 func reindexJob(ctx context.Context, locks lock.Locker, reindex func(context.Context) error) error {
-	err := lock.Do(context.WithoutCancel(ctx), locks, "job:reindex", lock.Options{Wait: time.Minute}, reindex)
+	jobCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Hour) // well above the slowest run
+	defer cancel()
+	err := lock.Do(jobCtx, locks, "job:reindex", lock.Options{Wait: time.Minute}, reindex)
 	return err
 }
 
@@ -74,7 +76,9 @@ func startExport(locks lock.Locker, background *sync.WaitGroup, userID string, e
 
 		background.Go(func() { // a sync.WaitGroup
 			defer lease.Release(ctx)
-			if err := export(lease.Context()); err != nil {
+			ctx, cancel := context.WithTimeout(lease.Context(), time.Hour) // well above the slowest export
+			defer cancel()
+			if err := export(ctx); err != nil {
 				slog.Error("export failed", "user", userID, "err", err)
 			}
 		})
@@ -102,6 +106,8 @@ func doWhenFree(ctx context.Context, locks lock.Locker, key string, work func(co
 		started := false
 		err := lock.Do(ctx, locks, key, lock.Options{}.WaitUntil(deadline), func(ctx context.Context) error {
 			started = true
+			ctx, cancel := context.WithTimeout(ctx, 5*time.Minute) // well above the slowest run
+			defer cancel()
 			return work(ctx)
 		})
 

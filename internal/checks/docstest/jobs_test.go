@@ -51,6 +51,49 @@ func TestJobFinishesAfterSIGTERM(t *testing.T) {
 	})
 }
 
+func TestWorkThatHangsFreesItsKeyAtTheLimit(t *testing.T) {
+	hang := func(ctx context.Context) error {
+		select {
+		case <-ctx.Done():
+		case <-time.After(24 * time.Hour): // ends the test if a sample has no limit
+		}
+		return ctx.Err()
+	}
+
+	for _, tt := range []struct {
+		key   string
+		limit time.Duration
+		start func(lock.Locker, *sync.WaitGroup)
+	}{
+		{"job:reindex", time.Hour, func(locks lock.Locker, background *sync.WaitGroup) {
+			background.Go(func() { _ = reindexJob(context.Background(), locks, hang) })
+		}},
+		{"export:ann", time.Hour, func(locks lock.Locker, background *sync.WaitGroup) {
+			call(startExport(locks, background, "ann", hang), "POST /exports")
+		}},
+		{"order:42", 5 * time.Minute, func(locks lock.Locker, background *sync.WaitGroup) {
+			call(sendReceiptLater(locks, background, 42, hang), shipRequest)
+		}},
+	} {
+		t.Run(tt.key, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				locks := memlock.New()
+				var background sync.WaitGroup
+				defer background.Wait()
+
+				start := time.Now()
+				tt.start(locks, &background)
+				synctest.Wait() // The work now holds the key.
+
+				lease, err := locks.Acquire(t.Context(), tt.key, lock.Options{Wait: 2 * tt.limit})
+				require.NoError(t, err)
+				assert.Equal(t, tt.limit, time.Since(start))
+				assert.NoError(t, lease.Release(t.Context()))
+			})
+		})
+	}
+}
+
 func TestRetryAfterADisconnectShipsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var parcel twoWrites
