@@ -26,7 +26,8 @@ func newTenantService(t *testing.T) http.Handler {
 	tenant := ginlock.Value("tenantID") // checked and set by your authentication
 	user := keyfuncs.Join(tenant, ginlock.Value("userID"))
 	key := keyfuncs.Join(keyfuncs.Const("user"), user)
-	payee := keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Join(tenant, keyfuncs.UUID(keyfuncs.JSON("to")))) // nested, like key
+	payee := keyfuncs.Join(keyfuncs.Const("user"),
+		keyfuncs.Join(tenant, keyfuncs.UUID(keyfuncs.JSON("to")))) // nested, like key
 	order := keyfuncs.Join(keyfuncs.Const("order"), tenant, keyfuncs.Int(keyfuncs.PathValue("order")))
 
 	locks := memlock.New()
