@@ -40,7 +40,7 @@ const (
 var setups = map[string]func(p *pod, addr string){"redislock": (*pod).useRedislock}
 
 // laterRoutes has the routes that later releases add to a setup.
-var laterRoutes map[string][]func(*pod)
+var laterRoutes = make(map[string][]func(*pod))
 
 // newBudget is replaced in later releases.
 var newBudget = func(_ *pod, store *redislock.Locker, limits func(*http.Request) []quota.Limit, estimate quota.Option) *quota.Budget {

@@ -22,11 +22,11 @@ import (
 // This file may use only the API of release fc3b53a.
 func init() {
 	setups["slots"] = (*pod).useSlots
-	laterRoutes = map[string][]func(*pod){
-		"redislock":   {(*pod).addPresets, (*pod).addOnce, (*pod).addChat, (*pod).addCostBudget},
-		"redsynclock": {(*pod).addPresets, (*pod).addOnce, (*pod).addChat, (*pod).addCostBudget},
-		"pglock":      {(*pod).addPresets, (*pod).addOnce},
+	for _, setup := range []string{"redislock", "redsynclock"} {
+		laterRoutes[setup] = append(laterRoutes[setup], (*pod).addPresets, (*pod).addOnce, (*pod).addChat, (*pod).addCostBudget)
 	}
+	laterRoutes["pglock"] = append(laterRoutes["pglock"], (*pod).addPresets, (*pod).addOnce)
+
 	// This budget takes its store from the Locker, and has a further scope. It must still share
 	// the usage of the earlier releases.
 	newBudget = func(p *pod, _ *redislock.Locker, limits func(*http.Request) []quota.Limit, estimate quota.Option) *quota.Budget {

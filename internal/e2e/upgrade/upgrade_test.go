@@ -23,6 +23,7 @@ var podParts = []struct {
 	{"0.1.0", "pod.go", []string{"redislock"}},
 	{"0.2.0", "pod_71377d0.go", []string{"resume", "redsynclock", "pglock", "zklock"}},
 	{"0.3.0", "pod_fc3b53a.go", []string{"slots"}},
+	{"0.18.0", "pod_2eaa14d.go", nil},
 }
 
 // buildPod compiles the pod against a release, and returns the set-ups that the binary supports.
@@ -74,6 +75,7 @@ var scenarios = []struct {
 	{"tenant at its limit", "0.3.0", []string{"slots"}, testTenantAtItsLimit},
 	{"lost reply", "0.3.0", []string{"slots"}, testLostSlotReply},
 	{"named Stop", "0.4.0", redisLockers, testNamedStop},
+	{"double click preset", "0.18.0", recordStores, testDoubleClickPreset},
 }
 
 // TestRollingUpgrade runs a pod of each release of the tier together with a current pod.
@@ -350,6 +352,17 @@ func testWebhookPreset(t *testing.T, s *service) {
 	handler.body <- `{"received":true}`
 	original := s.finished(t, pending, http.StatusCreated)
 	assertSameResponse(t, original, s.finished(t, send(t, s.second, retry), http.StatusCreated))
+}
+
+func testDoubleClickPreset(t *testing.T, s *service) {
+	unkeyed := request{path: "/click/account:1%25", body: `{"amount":5}`}
+	for _, r := range []request{unkeyed, withIdempotencyKey(unkeyed, "first")} {
+		original := s.execute(t, s.first, r, `{"debited":5}`)
+
+		duplicate := s.finished(t, send(t, s.second, r), http.StatusCreated)
+		assert.Equal(t, "true", duplicate.header.Get("Idempotency-Replayed"))
+		assertSameResponse(t, original, duplicate)
+	}
 }
 
 func testChatPreset(t *testing.T, s *service) {
