@@ -10,9 +10,9 @@
 // Acknowledge the message if err is nil, and let the queue deliver it again otherwise. After
 // [ErrOutcomeUnknown], move the message to a dead-letter queue.
 //
-// If the function fails between two writes, the next call repeats the first write. WithoutCancel
-// keeps SIGTERM from causing such a failure. At shutdown, wait for [Do] before you close the Locker,
-// as [github.com/reqlock/reqlock] shows.
+// If the function fails between two writes, the next call repeats the first write. To prevent that,
+// give each write its own Do and ID. WithoutCancel keeps SIGTERM from stopping the function. At
+// shutdown, wait for [Do] before you close the Locker, as [github.com/reqlock/reqlock] shows.
 //
 // # Scheduled jobs
 //
@@ -41,8 +41,8 @@
 //	})
 //
 // Do does not repeat a failed job by itself. After any error except ErrOutcomeUnknown, start the job
-// again later, also after [lock.ErrBusy]. If writeReport hangs, it blocks all later periods until
-// the process exits.
+// again with the same period, also after [lock.ErrBusy]. If writeReport hangs, it blocks all later
+// periods until the process exits.
 //
 // # Unknown outcomes
 //

@@ -35,8 +35,8 @@ type ChatConfig struct {
 
 // Chat returns the guard for a route that streams the answer of a model. Each conversation has
 // one running answer. A double click shares that answer, a retry with the same Idempotency-Key
-// replays it, and a reload resumes it. A different message waits up to three seconds, and then
-// gets 429.
+// replays it, and a reload resumes it while it runs. A different message waits up to three seconds,
+// and then gets 429. With several processes, use the Locker of redislock.New.
 //
 //	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
 //	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat},
@@ -54,7 +54,8 @@ type ChatConfig struct {
 //
 // The handler must set the Content-Type text/event-stream before its first write. If the model
 // fails during the stream, the handler must call panic(http.ErrAbortHandler). Otherwise half an
-// answer can look complete, and retries get that half.
+// answer can look complete, and retries get that half. After an abort or a stop, a retry gets 409
+// cut_short, so the client must send the message with a new Idempotency-Key.
 //
 // Clients should send an Idempotency-Key with each message. Without one, a duplicate calls the model
 // again in these cases:

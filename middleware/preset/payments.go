@@ -48,15 +48,16 @@ type PaymentsConfig struct {
 // The handler must prevent a second charge in two cases:
 //
 //   - A 5xx is not recorded, so its retry runs the handler again; see [replay.Storable]. If a call
-//     to your provider times out, the card may have been charged. Give the provider
-//     [replay.OperationID] as its idempotency key, or call [replay.MarkUnknown] before you
-//     respond. MarkUnknown has no effect with c.Transactions.
+//     to your provider times out, the card may have been charged, so call [replay.MarkUnknown] before
+//     you respond. MarkUnknown has no effect with c.Transactions.
 //   - A second tab sends a new Idempotency-Key, and that request runs, so check that the order is
 //     unpaid. Before you call a provider, also commit an attempt for the order, and reject the
 //     request if the order already has one. Delete the attempt only after a definite decline.
 //
-// Without c.Transactions, retries get 409 after MarkUnknown, a panic or a crash, until you repair
-// the record; see [replay.Recorder.State]. The package comment lists further precautions.
+// After such a timeout or a crash, the order stays blocked until you repair it. Store
+// [replay.OperationID] in the attempt, and give it to the provider as its idempotency key, so that you
+// can find the charge. Then update the order and the record; see [replay.Recorder.State]. Without
+// c.Transactions, retries get 409 until then. The package comment lists further precautions.
 //
 // The key is c.Resource alone, because two users can pay one order. Payments stands for these
 // options, followed by opts:
