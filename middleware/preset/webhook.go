@@ -46,11 +46,14 @@ type WebhookConfig struct {
 // c.Verify gets 401. After the handler has answered with 2xx, further deliveries of the event get
 // that response. While the handler runs, they wait for it or get 409 or 429.
 //
-// After any other status, a panic or a crash, the next delivery runs the handler. The handler can
-// therefore repeat a part of its work, unless c.Transactions is set. A gin handler must set its
-// status even for an empty 200. Otherwise the guard warns and records nothing, because outer
-// middleware could still write an error. Without ginlock, an empty 200 does not count after the
-// handler's context has ended, because it can be a router's default. Respond with 204 or a body.
+// After any other status, a panic or a crash, the next delivery runs the handler. That can also happen
+// after a 2xx, if an outage of the store outlasts the lease. The handler can therefore repeat its work,
+// unless c.Transactions is set.
+//
+// A gin handler must set its status even for an empty 200. Otherwise the guard warns and records
+// nothing, because outer middleware could still write an error. Without ginlock, an empty 200 does not
+// count after the handler's context has ended, because it can be a router's default. Respond with 204
+// or a body.
 //
 // The guard locks the event, and not the order that the event changes. If any route or job loads and
 // saves that order, run the handler's transaction inside [lock.Do], with the order's key. Respond
