@@ -64,7 +64,7 @@ var (
 	recorderReplaced = degrade.Problem{
 		Feature: degrade.Replay, Cause: "preset_option",
 		Message: "WithReplay replaces the preset's Recorder: move Transactions, Keep and Store to your own, and use replay.WithRequiredKey for payments; " +
-			"DoubleClick needs replay.WithPrivate, and replay.WithUnkeyed for at least its Window",
+			"DoubleClick needs replay.WithPrivate, and at least its Window for both keep and replay.WithUnkeyed",
 	}
 	innerOptions = degrade.Problem{
 		Feature: degrade.Guard, Cause: "nested_guard",
@@ -129,7 +129,7 @@ func (g *Guard) checkPreset() {
 		return
 	}
 	missesKey := g.preset.KeyRequired && acceptsUnkeyed(g.recorder)
-	missesWindow := optional.PrivateWindowOf(g.recorder) < g.preset.Window
+	missesWindow := g.preset.Window > 0 && optional.PrivateWindowOf(g.recorder) < g.preset.Window
 	g.warnIf(g.preset.Configured || missesKey || missesWindow, recorderReplaced)
 }
 

@@ -10,7 +10,9 @@ import (
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/replay"
 	"github.com/reqlock/reqlock/middleware/testdata/fasthttpadaptor"
 )
 
@@ -35,4 +37,11 @@ func TestGuardWarnsOnceIfNetHTTPLacksAField(t *testing.T) {
 	g := newGuard(t, memlock.New(), middleware.WithObserver(seen.Observe))
 	assert.Equal(t, http.StatusOK, send(t, g, nothing).Code)
 	assert.Equal(t, "guard/unknown_net_http", seen.Problems())
+}
+
+// A Recorder can embed one that is set later. Only a wrapped Locker skips the check of its store.
+func TestGuardWithoutAPresetDoesNotReadItsRecorderAtStartUp(t *testing.T) {
+	wrapped := struct{ lock.Locker }{memlock.New()}
+	unset := &struct{ *replay.Recorder }{}
+	assert.NotPanics(t, func() { newGuard(t, wrapped, middleware.WithReplay(unset)) })
 }

@@ -52,14 +52,14 @@ const (
 //
 // The duplicate runs again in these cases. If clients can send an Idempotency-Key, [Payments] is safer.
 //
-//   - The handler responds with 5xx, or its process crashes.
+//   - The handler panics, its process crashes, or its status is not recorded, like 409 or 5xx; see [replay.Storable].
 //   - Timeout middleware stops the handler. Keep such middleware off the route.
 //   - The two requests differ, for example in a timestamp or a rotating token. Remove that value.
 //   - The duplicate's upload ends after the window. Set c.Window above your slowest upload.
 //   - The request has an If-* or Range header, or the response has Vary: * or User-Agent. Remove that header.
-//   - A gin handler writes nothing. Call c.Status.
+//   - A gin handler writes nothing. Set a status.
 //   - The response is too large, like an image above 1 MiB. Use [replay.WithMaxResponse].
-//   - An outage of the store outlasts the lease, or the request runs on the Locker of WithFallback.
+//   - An outage of the store outlasts the lease or 30 seconds, or the request runs on the Locker of WithFallback.
 //
 // The key is c.Resource alone. DoubleClick sets these options, followed by opts:
 //
@@ -77,7 +77,8 @@ const (
 //
 // For replay.WithMaxResponse, or for [replay.WithStorable] if your errors have the status 200, pass your
 // own Recorder to [middleware.WithReplay]. Keep both options of the recorder above, and leave c.Store
-// empty. Otherwise the guard warns.
+// empty. Otherwise the guard warns. A Locker without records, such as zklock, still needs c.Store, so
+// that warning remains.
 //
 // A duplicate that waits for the whole window can miss the first response. DoubleClick therefore
 // returns an error if WithWait, or the grace of WithInterrupt, reaches the window. If an outage delays

@@ -71,8 +71,8 @@ func (l *lateDials) await(ctx context.Context, dial func() (net.Conn, error), ab
 	}
 }
 
-// noteStart records that a dial begins. It forgets earlier failures after a pause, because the probes
-// keep dialling during an outage.
+// noteStart records that a dial begins. It forgets earlier failures after a pause, because a failed
+// dial that nobody repeats does not start an outage.
 func (l *lateDials) noteStart() {
 	sinceLatest := time.Duration(now() - l.latestDial.Swap(now()))
 	if paused := sinceLatest > longOutage && len(l.running) == 0; paused {
