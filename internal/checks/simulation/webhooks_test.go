@@ -8,6 +8,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -111,7 +112,7 @@ func (s *simulation) checkEventRuns() {
 	excuses := make(map[string]int)
 	for _, m := range s.messages {
 		runs := s.runsWhere(func(r *run) bool { return r.message == m })
-		s.checkRepeats(runs, excuseForEvent, excuses)
+		s.checkRepeats(runs, s.excuseForEvent, excuses)
 	}
 	s.t.Logf("%d events have had %d runs; repeated runs: %v", len(s.messages), len(s.runs), excuses)
 }
@@ -119,14 +120,15 @@ func (s *simulation) checkEventRuns() {
 // excuseForEvent returns the documented reason for which an event may run again, or "". The reasons are
 // from the comment of preset.Webhook, from docs/reference/retries.md, and from "Whole responses" in
 // docs/reference/guard.md. A disconnect is no excuse, because the handler continues.
-func excuseForEvent(earlier, later *run) string {
+func (s *simulation) excuseForEvent(earlier, later *run) string {
 	if earlier.diedBeforeRecord() && !earlier.visit.pod.aliveAt(later.started) {
 		return "crash"
 	}
 
-	// After a lost lease, the earlier handler can still run, or its record can still be on its way.
+	// After a lost lease, the earlier handler can still run, or its record can still be on its way. Once the
+	// next run has claimed the event, the store refuses that record for good.
 	lostLease := len(earlier.visit.lost) > 0
-	if lostLease && earlier.recordDue().After(later.started) {
+	if lostLease && earlier.recordDue().After(s.nextRun(earlier).started) {
 		return "lost lease without a record"
 	}
 
@@ -146,6 +148,12 @@ func excuseForEvent(earlier, later *run) string {
 	default:
 		return ""
 	}
+}
+
+// nextRun returns the run of the same message that follows r. Such a run must exist.
+func (s *simulation) nextRun(r *run) *run {
+	runs := s.runsWhere(func(other *run) bool { return other.message == r.message })
+	return runs[slices.Index(runs, r)+1]
 }
 
 // wasStopped reports whether an outer deadline, the time limit or a lost lease has cancelled r.
