@@ -189,3 +189,11 @@ test("a program for 0.18.0", async (t) => {
     assert.deepEqual([value, requests.length], [402, 1]);
   });
 });
+
+test("a program for 0.19.0", async (t) => {
+  await t.test("a denial with the status 200 reaches the page, and is sent once", async (t) => {
+    const order = async (client) => (await client.fetch(`${site}/orders`, post)).json();
+    const { value, requests } = await simulate(t, [json(200, { code: "busy" })], order);
+    assert.deepEqual([value, requests.length], [{ code: "busy" }, 1]);
+  });
+});
