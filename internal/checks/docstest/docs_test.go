@@ -28,7 +28,7 @@ var pages = []string{"*.md", "docs/*.md", "docs/*/*.md", "examples/*.md", "examp
 // sources match the files that compile the Go code of the documentation.
 var sources = []string{
 	"examples/*/main.go", "examples/chat/*.go", "examples/payments/*.go",
-	"internal/checks/docstest/*_test.go", "internal/checks/docstest/testdata/*/main.go", "internal/e2e/*/docs_test.go",
+	"internal/checks/docstest/*_test.go", "internal/checks/docstest/testdata/*/main.go", "internal/e2e/*/*docs_test.go",
 }
 
 const missingCopy = `%s: no source file compiles the code below.

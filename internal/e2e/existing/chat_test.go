@@ -1,126 +1,200 @@
 package existing_test
 
 import (
-	"context"
+	"errors"
 	"fmt"
-	"io"
 	"net/http"
-	"sync/atomic"
+	"net/url"
 	"testing"
+	"time"
 
 	"github.com/chromedp/chromedp"
-	"github.com/gin-gonic/gin"
+	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/internal/e2e/chromium"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
-	"github.com/reqlock/reqlock/keyfuncs"
-	"github.com/reqlock/reqlock/middleware"
-	"github.com/reqlock/reqlock/middleware/lock"
-	"github.com/reqlock/reqlock/middleware/preset"
-	"github.com/reqlock/reqlock/middleware/resume"
+	"github.com/reqlock/reqlock/middleware/quota"
 )
 
-// An oldChat is testdata/chat.html in a browser, and a model that pauses after its first word.
-type oldChat struct {
-	t         *testing.T
-	tab       context.Context
-	calls     atomic.Int32
-	finish    chan struct{} // lets the model write its last word
-	cancelled chan error    // receives the cause if a call is cancelled
-}
-
-func openOldChat(t *testing.T, addRoute func(*gin.Engine, lock.Locker, keyfuncs.Func, gin.HandlerFunc) error) *oldChat {
-	chat := &oldChat{t: t, finish: make(chan struct{}), cancelled: make(chan error, 2)}
-	router := gin.New()
-	router.StaticFile("/", "testdata/chat.html")
-	require.NoError(t, addRoute(router, sitetest.OpenLocks(t, redistest.Start(t)), user, chat.answer))
-	server := sitetest.Serve(t, router, false)
-	chat.tab = chromium.Tab(t)
-	require.NoError(t, chromedp.Do(chat.tab, chromedp.Navigate(server.URL)))
-	return chat
-}
-
-func (chat *oldChat) answer(c *gin.Context) {
-	chat.calls.Add(1)
-	c.Header("Content-Type", "text/event-stream")
-	c.Header("Cache-Control", "no-store")
-	c.Status(http.StatusOK)
-	_, _ = io.WriteString(c.Writer, `data: {"text":"Hello"}`+"\n\n")
-	c.Writer.Flush()
-
-	select {
-	case <-chat.finish:
-		_, _ = io.WriteString(c.Writer, `data: {"text":", Ann"}`+"\n\n")
-	case <-c.Request.Context().Done():
-		chat.cancelled <- context.Cause(c.Request.Context())
-	case <-chat.t.Context().Done():
+// onEachPod runs test twice on the fake clock. Its first request goes to pod 0, and the next one to pod.
+func onEachPod(t *testing.T, test func(t *testing.T, pod int)) {
+	for pod := range 2 {
+		t.Run(fmt.Sprint("pod ", pod), func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) { test(t, pod) })
+		})
 	}
 }
 
-func (chat *oldChat) click(button string) {
-	chat.t.Helper()
-	require.NoError(chat.t, chromedp.Do(chat.tab, chromedp.Click(chromedp.CSS(button))))
+func TestChatSharesTheAnswerOfADroppedRequest(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{answerTime: 8 * time.Second}
+		s.startInBubble(t)
+
+		s.ask(0, "tea?", dropAfter(t, 200*time.Millisecond))
+		time.Sleep(50 * time.Millisecond)
+		assert.Equal(t, "1: tea[done]", s.ask(pod, "tea?"))
+		assert.EqualValues(t, 1, s.calls.Load())
+	})
 }
 
-// awaitAnswers waits until the page has n answers and all are in the state, and returns their texts.
-func (chat *oldChat) awaitAnswers(n int, state string) []string {
-	chat.t.Helper()
-	answers := fmt.Sprintf(`[...document.querySelectorAll("p.%s")].map((p) => p.textContent)`, state)
-	texts, err := chromedp.Run(chat.tab, chromedp.Poll[[]string](fmt.Sprintf(`%s.length === %d && %[1]s`, answers, n)))
-	require.NoError(chat.t, err)
-	return texts
+func TestChatSharesTheAnswerWithTwoRetries(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{answerTime: 10 * time.Second}
+		s.startInBubble(t)
+
+		s.ask(0, "tea?", dropAfter(t, 3*time.Second))
+		time.Sleep(time.Second)
+		s.ask(pod, "tea?", dropAfter(t, 3*time.Second))
+		time.Sleep(time.Second)
+		assert.Equal(t, "1: tea[done]", s.ask(1-pod, "tea?", dropAfter(t, 3*time.Second)))
+		assert.EqualValues(t, 1, s.calls.Load())
+	})
 }
 
-func TestOldPageSharesTheAnswerOfADoubleClick(t *testing.T) {
-	chat := openOldChat(t, addChat)
-	chat.click("#send")
-	chat.click("#send")
-	chat.awaitAnswers(2, "running")
-	close(chat.finish)
-	assert.Equal(t, []string{"Hello, Ann", "Hello, Ann"}, chat.awaitAnswers(2, "done"))
-	assert.EqualValues(t, 1, chat.calls.Load())
+func TestChatChargesADoubleClickOnce(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{answerTime: 8 * time.Second}
+		s.startInBubble(t)
+
+		first := s.startAsking(0, "tea?")
+		assert.Equal(t, "1: tea[done]", s.ask(pod, "tea?"))
+		assert.Equal(t, "1: tea[done]", <-first)
+		assert.Equal(t, []string{"tea?", "1: tea"}, s.messages())
+		assert.EqualValues(t, 1, s.calls.Load())
+
+		balance, err := s.budget.Balance(t.Context(), quota.Account{Scope: "user", Subject: "ann"}, quota.Tokens(200_000, quota.PerDay(nil)))
+		require.NoError(t, err)
+		assert.EqualValues(t, tokensPerAnswer, balance.Used)
+	})
 }
 
-func TestOldPageStopsTheModelByDisconnecting(t *testing.T) {
-	chat := openOldChat(t, addChat)
-	chat.click("#send")
-	chat.awaitAnswers(1, "running")
-	chat.click("#stop")
-	select {
-	case cause := <-chat.cancelled:
-		assert.ErrorIs(t, cause, context.Canceled)
-	case <-chat.tab.Done():
-		t.Fatal("the model is still running")
-	}
+func TestChatAnswersAnEqualMessageAfterTheLastEvent(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{answerTime: time.Second, saveTime: 2 * time.Second, roundTrip: 5 * time.Millisecond}
+		s.startInBubble(t)
+
+		assert.Equal(t, "1: more[done]", s.ask(0, "more?"))
+		assert.Equal(t, "2: more[done]", s.ask(pod, "more?"))
+
+		// A follower must not get its last event too early either.
+		s.ask(0, "more?", dropAfter(t, 200*time.Millisecond))
+		assert.Equal(t, "3: more[done]", s.ask(pod, "more?"))
+		assert.Equal(t, "4: more[done]", s.ask(0, "more?"))
+	})
 }
 
-func TestOldPageReadsThePresetOnlyWithoutEventIDs(t *testing.T) {
-	for _, tt := range []struct {
-		name string
-		opts []resume.Option
-		want string
+func TestChatWithTwoRoutesAnswersEachQuestion(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{answerTime: 8 * time.Second}
+		s.startInBubble(t)
+		post := sitetest.Path("/chats/1/questions")
+		get := []sitetest.Change{sitetest.Method(http.MethodGet), sitetest.Path("/chats/1/answer")}
+
+		s.ask(0, "tea?", post)
+		first := s.startAsking(0, "", get...)
+		time.Sleep(time.Second)
+		s.ask(pod, "milk?", post)
+		assert.Equal(t, "2: milk[done]", s.ask(pod, "", get...))
+		assert.Equal(t, "1: tea[done]", <-first)
+		assert.Equal(t, []string{"tea?", "1: tea", "milk?", "2: milk"}, s.messages())
+
+		assert.Empty(t, s.ask(pod, "", get...), "no question is open")
+		assert.EqualValues(t, 2, s.calls.Load())
+	})
+}
+
+func TestChatWithoutAFirstIDKeepsTheOrder(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{answerTime: 8 * time.Second, startsWithoutID: true}
+		s.startInBubble(t)
+
+		first := s.startAsking(0, "tea?", sitetest.Path("/chats"))
+		time.Sleep(time.Second)
+		assert.Equal(t, "2: milk[done]", s.ask(pod, "milk?"))
+		assert.Equal(t, "1: tea[done]", <-first)
+		assert.Equal(t, []string{"tea?", "1: tea", "milk?", "2: milk"}, s.messages())
+	})
+}
+
+func TestChatAnswersTheNextMessageAfterAStop(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{answerTime: 8 * time.Second, saveTime: 4 * time.Second}
+		s.startInBubble(t)
+
+		s.ask(0, "tea?", dropAfter(t, time.Second))
+		assert.Equal(t, "2: milk[done]", s.ask(pod, "milk?"))
+		assert.Equal(t, []string{"tea?", "1: …", "milk?", "2: milk"}, s.messages())
+	})
+}
+
+func TestChatShowsEachFailure(t *testing.T) {
+	const incomplete = "[error]The answer is incomplete."
+	for name, tt := range map[string]struct {
+		question string
+		saveErr  error
+		lost     bool
+		shown    string
+		saved    []string
 	}{
-		{"with IDs", nil, ""},
-		{"without IDs", []resume.Option{resume.WithoutEventIDs()}, "Hello, Ann"},
+		"budget":    {question: "novel?", shown: "[error]Today's budget is too low.", saved: []string{"novel?"}},
+		"model":     {question: "fail?", shown: "1: " + incomplete, saved: []string{"fail?", "1: …"}},
+		"save":      {question: "tea?", saveErr: errors.New("disk full"), shown: "1: tea" + incomplete, saved: []string{"tea?"}},
+		"lost lock": {question: "tea?", lost: true, shown: "1: " + incomplete, saved: []string{"tea?"}},
 	} {
-		t.Run(tt.name, func(t *testing.T) {
-			chat := openOldChat(t, func(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer gin.HandlerFunc) error {
-				streams, err := resume.For(locks, tt.opts...)
-				require.NoError(t, err)
-				guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: keyfuncs.PathValue("chat")},
-					middleware.WithResume(streams, user))
-				require.NoError(t, err)
-				router.POST("/chats/:chat/messages", ginlock.Wrap(guard), answer)
-				return nil
-			})
+		bubble.Test(t, func(t *testing.T) {
+			s := &chatService{answerTime: 12 * time.Second, saveErr: tt.saveErr}
+			s.startInBubble(t)
+			if tt.lost {
+				time.AfterFunc(time.Second, s.store.Servers[0].FlushAll)
+			}
 
-			close(chat.finish)
-			chat.click("#send")
-			assert.Equal(t, []string{tt.want}, chat.awaitAnswers(1, "done"))
+			assert.Equal(t, tt.shown, s.ask(0, tt.question), name)
+			assert.Equal(t, tt.saved, s.messages(), name)
+		})
+	}
+}
+
+func TestChatWithEventSourceShowsOneResponse(t *testing.T) {
+	for name, tt := range map[string]struct {
+		question string
+		busy     bool
+		shown    string
+		calls    int32
+	}{
+		"answer":       {"tea?", false, "1: tea", 1},
+		"failed model": {"fail?", false, "1: The answer is incomplete.", 1},
+		"low budget":   {"novel?", false, "Today's budget is too low.", 0},
+		"busy chat":    {"tea?", true, "The chat cannot answer now.", 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			chromium.Parallel(t)
+			s := &chatService{client: modelClient}
+			if tt.busy {
+				s.answerTime = time.Hour
+			}
+			s.model = sitetest.Serve(t, http.HandlerFunc(s.serveModel), false)
+			rdb := redis.NewClient(&redis.Options{Addr: redistest.Start(t).Addr()})
+			t.Cleanup(func() { _ = rdb.Close() })
+			s.startPod(t, rdb)
+			s.startPod(t, rdb)
+
+			if tt.busy {
+				running, err := s.pods[1].Client().Get(s.pods[1].URL + "/chats/1/ask?text=milk%3F")
+				require.NoError(t, err)
+				defer running.Body.Close()
+			}
+
+			// A closed EventSource never connects again.
+			tab := chromium.Tab(t)
+			require.NoError(t, chromedp.Do(tab, chromedp.Navigate(s.pods[0].URL+"/?text="+url.QueryEscape(tt.question))))
+			shown, err := chromedp.Run(tab, chromedp.Poll[[]string](`source.readyState === EventSource.CLOSED && [document.querySelector("p").textContent]`))
+			require.NoError(t, err)
+			assert.Equal(t, []string{tt.shown}, shown)
+			assert.Equal(t, tt.calls, s.calls.Load())
 		})
 	}
 }

@@ -194,18 +194,6 @@ func addForm(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, checkout
 	return nil
 }
 
-func addChat(router *gin.Engine, locks lock.Locker, user keyfuncs.Func, answer gin.HandlerFunc) error {
-	sharer, err := join.For(locks, join.WithPrivate())
-	if err != nil {
-		return err
-	}
-	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat")) // Wrap a number in Int, and a UUID in UUID.
-	guarded := ginlock.New(locks, keyfuncs.Join(user, chat), middleware.WithJoin(sharer), middleware.WithCaller(user),
-		middleware.WithBufferedBody(), middleware.WithMaxHold(10*time.Minute)) // longer than your longest answer
-	router.POST("/chats/:chat/messages", guarded, answer)
-	return nil
-}
-
 func loadInsideTheGuard(store sessions.Store, edit func(http.ResponseWriter, *http.Request, *sessions.Session)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		session, err := store.New(r, "session") // store.Get returns the copy from before the wait.
