@@ -215,6 +215,7 @@ type attempt struct {
 	claim   lockcore.Claim
 
 	fence    uint64      // the result of a successful attempt; 0 on a quorum
+	refused  bool        // whether the only server has refused both SET NX and confirm.lua
 	reserved atomic.Bool // whether a server has reserved the key for the claim
 
 	mu       sync.Mutex
@@ -256,12 +257,22 @@ func (a *attempt) send(ctx context.Context, srv *server, name string, set *redis
 	}
 
 	reply, err := confirm.Int64()
+	if !srv.inQuorum && err == nil {
+		a.refused = !set.Val() && reply <= replyBusy
+	}
 	if reply == replyReserved {
 		a.reserved.Store(true)
 	} else if fenced {
 		a.fence = uint64(reply)
 	}
 	return reply > replyBusy, err
+}
+
+// undoesRefusedAttempt reports whether a script with args is the unlock that redsync sends after a refused
+// attempt. The token must match, because an observer or a hook can pass the attempt's context to another lock.
+func undoesRefusedAttempt(ctx context.Context, args []any) bool {
+	a, ok := ctx.Value(attemptKey{}).(*attempt)
+	return ok && len(args) == 1 && args[0] == a.claim.Token && a.refused
 }
 
 // rememberIfInFlight notes a command that got no reply, but that Redis can still run.

@@ -159,6 +159,9 @@ func (c mutexClient) SetNX(ctx context.Context, name string, token any, ttl time
 }
 
 func (c mutexClient) EvalSha(ctx context.Context, hash string, keys []string, args ...any) *redis.Cmd {
+	if undoesRefusedAttempt(ctx, args) {
+		return redis.NewCmdResult(int64(0), nil) // the script's reply if it has deleted nothing
+	}
 	return c.server.do(ctx, keys[0], scriptCmd(ctx, "evalsha", hash, keys, args...))
 }
 
