@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gin-gonic/gin"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
@@ -36,6 +37,7 @@ var longTimeout, defaultTimeout = pglock.WithTimeout(patience), pglock.WithTimeo
 var quiet = pglock.WithObserver(func(context.Context, lock.Event) {})
 
 func TestMain(m *testing.M) {
+	gin.SetMode(gin.TestMode)
 	goleak.VerifyTestMain(m,
 		goleak.IgnoreAnyFunction("os/exec.(*Cmd).Wait"), // the shared server outlives the tests
 		// pgx continues for a limited time after it has discarded a connection.

@@ -3,6 +3,7 @@ package pglock_test
 import (
 	"context"
 	"crypto/rand"
+	"errors"
 	"net/http"
 	"net/http/httptest"
 	"testing"
@@ -276,7 +277,6 @@ func TestTransactionalRoute(t *testing.T) {
 	})
 
 	t.Run("accepts a gin.Context only with ContextWithFallback", func(t *testing.T) {
-		gin.SetMode(gin.TestMode)
 		router := gin.New()
 		guard := ginlock.New(pod.locks, keyfuncs.Path, middleware.WithReplay(pod.recorder))
 		router.POST("/pay", guard, guard, func(c *gin.Context) { // The inner guard must not hide the claim.
@@ -382,4 +382,32 @@ func TestSuccessWithoutSaveIsReported(t *testing.T) {
 	pod.serve(t, "forgotten", func(w http.ResponseWriter, _ *http.Request) { receipt.Send(w) }, observed)
 	require.Equal(t, "replay/not_saved", seen.Problems())
 	requireReplay(t, pod.pay(t, "forgotten"))
+}
+
+func TestGinErrorAfterACommittedRecordCausesNoWarning(t *testing.T) {
+	t.Parallel()
+	pod := newTxPod(t, pgtest.Database(t))
+
+	for name, recorder := range map[string]*replay.Recorder{
+		"WithTransactions": pod.recorder,
+		"only Save":        replay.NewWithStore(pod.store, time.Hour),
+	} {
+		t.Run(name, func(t *testing.T) {
+			var seen guardtest.Events
+			guard := ginlock.New(pod.locks, keyfuncs.Const(t.Name()), middleware.WithReplay(recorder), middleware.WithObserver(seen.Observe))
+			router := gin.New()
+			router.POST("/pay", guard, func(c *gin.Context) {
+				tx := pod.charge(t, pgx.ReadCommitted)
+				require.NoError(t, replay.Save(c, pglock.Tx(tx), replay.Response{Status: http.StatusNoContent}))
+				require.NoError(t, tx.Commit(t.Context()))
+				_ = c.Error(errors.New("the mail was not sent"))
+				c.JSON(http.StatusNoContent, nil)
+			})
+
+			require.Equal(t, http.StatusNoContent, postTo(router, "a").Code)
+			requireReplay(t, postTo(router, "a"))
+			pod.requireCharges(t, 1)
+			require.Empty(t, seen.Problems())
+		})
+	}
 }
