@@ -61,7 +61,7 @@ func TestQuietAbortsPassesOtherPanicsOn(t *testing.T) {
 	router.Use(gin.RecoveryWithWriter(&log), ginlock.QuietAborts())
 	router.POST("/", crash)
 	router.ServeHTTP(httptest.NewRecorder(), request(t, http.MethodPost, "/", ""))
-	assert.Contains(t, log.String(), "crash: ")
+	assert.Equal(t, 2, strings.Count(log.String(), "abort_test.go:"), "the stack must show crash and this test:\n%s", &log)
 }
 
 func crash(*gin.Context) { panic("broken") }
