@@ -78,7 +78,12 @@ func TestDoubleClickDebitsNothingWithoutItsRecords(t *testing.T) {
 
 // Only the first pod loses the record store, so the second pod could overtake the record.
 func TestDoubleClickKeepsItsKeyUntilTheRecordIsStored(t *testing.T) {
-	for _, ownRecorder := range []bool{false, true} {
+	for _, tt := range []struct{ ownRecorder, outerGuard, fallback bool }{
+		{},
+		{ownRecorder: true},
+		{outerGuard: true},
+		{fallback: true},
+	} {
 		bubble.Test(t, func(t *testing.T) {
 			store := bubble.NewStore(t, bubble.Single)
 			links := []*bubble.Link{store.NewLink(), store.NewLink()}
@@ -88,22 +93,29 @@ func TestDoubleClickKeepsItsKeyUntilTheRecordIsStored(t *testing.T) {
 				config := withdrawals
 				config.Store = sitetest.OpenLinkedLocks(t, links[i])
 				var opts []middleware.Option
-				if ownRecorder {
+				if tt.ownRecorder {
 					opts = append(opts, withOwnRecorder(t, config.Store, replay.WithUnkeyed(10*time.Second), replay.WithPrivate()))
 					config.Store = nil
+				}
+				if tt.fallback {
+					opts = append(opts, middleware.WithFallback(memlock.New()))
 				}
 
 				guard, err := preset.DoubleClick(locks, config, opts...)
 				require.NoError(t, err)
-				b.pods = append(b.pods, routers["httplock"](guard, b.withdraw))
+				pod := routers["httplock"](guard, b.withdraw)
+				if tt.outerGuard {
+					pod = httplock.New(locks, config.Resource, middleware.WithWait(9*time.Second), middleware.WithDetach(time.Minute))(pod)
+				}
+				b.pods = append(b.pods, pod)
 			}
 
 			first := b.begin(0, "300ms")
 			links[0].Silence()
 			time.AfterFunc(3*time.Second, links[0].Resume)
 
-			assert.Equal(t, "debit 1", b.click(1, "300ms").Body.String(), "own Recorder: %t", ownRecorder)
-			assert.Equal(t, "debit 1", (<-first).Body.String(), "own Recorder: %t", ownRecorder)
+			assert.Equal(t, "debit 1", b.click(1, "300ms").Body.String(), "%+v", tt)
+			assert.Equal(t, "debit 1", (<-first).Body.String(), "%+v", tt)
 		})
 	}
 }

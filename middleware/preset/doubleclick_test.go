@@ -381,6 +381,15 @@ func TestDoubleClickWarnsIfAnotherRecorderProtectsLess(t *testing.T) {
 	}
 }
 
+func TestDoubleClickWarnsOfAnUnknownRecorder(t *testing.T) {
+	var seen guardtest.Events
+	unknown := struct{ middleware.Recorder }{replay.New(nil, time.Hour)}
+
+	_, err := preset.DoubleClick(memlock.New(), withdrawals, middleware.WithReplay(unknown), middleware.WithObserver(seen.Observe))
+	require.NoError(t, err)
+	assert.Equal(t, "replay/preset_option", seen.Problems())
+}
+
 func TestDoubleClickTakesFiveRoundTripsAndStoresOneResponse(t *testing.T) {
 	const roundTrip = 10 * time.Millisecond
 	bubble.Test(t, func(t *testing.T) {

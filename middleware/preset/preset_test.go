@@ -1,6 +1,7 @@
 package preset_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -17,6 +18,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -420,6 +422,25 @@ func testRunsUntilSuccess(t *testing.T, opts ...middleware.Option) {
 	status = 500
 	require.Equal(t, 204, deliver(pod, event).Code)
 	require.Equal(t, map[string]int{"wYwKDPCmRjoga_G7faUsWLc2Gjkg6L686-4NaWWOnOw": 5}, operations, "the ID must stay the same in every release")
+}
+
+func TestWebhookRecordsASuccessAfterALostLease(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		locks := sitetest.OpenLinkedLocks(t, store.NewLink())
+		runs := 0
+		pod := webhookPod(t, locks, "pay", func(w http.ResponseWriter, r *http.Request) {
+			runs++
+			store.Servers[0].FastForward(time.Minute) // beyond the TTL of the lock
+			<-r.Context().Done()
+			assert.ErrorIs(t, context.Cause(r.Context()), lock.ErrLost)
+			io.WriteString(w, "ok")
+		})
+
+		assert.Equal(t, "ok", deliver(pod, event).Body.String())
+		assert.Equal(t, "ok", deliver(pod, event).Body.String())
+		assert.Equal(t, 1, runs)
+	})
 }
 
 func TestWebhookReportsAllProblemsAtOnce(t *testing.T) {

@@ -100,6 +100,22 @@ func TestRetryIsInProgressWhileTheResultIsPending(t *testing.T) {
 	}
 }
 
+// Without preset.DoubleClick, such a record is only a cache.
+func TestPendingUnkeyedRecordDoesNotKeepTheKey(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		locks := sitetest.OpenLinkedLocks(t, bubble.NewStore(t, bubble.Single).NewLink())
+		store := &failingStore{Store: locks.Records()}
+		s := serve(t, setup{locks: locks, recorder: replay.NewWithStore(store, time.Minute, replay.WithUnkeyed(time.Minute)), handler: counting()})
+
+		require.Equal(t, http.StatusOK, s.get().StatusCode)
+		assert.NoError(t, lock.Do(t.Context(), locks, "u", lock.Options{}, func(context.Context) error { return nil }))
+
+		store.recovered.Store(true)
+		time.Sleep(patience)
+		assert.True(t, s.get().replayed(), "the record was pending")
+	})
+}
+
 // An unreadableStore fails all look-ups while it is down.
 type unreadableStore struct {
 	records.Store

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"reflect"
 	"regexp"
 	"slices"
 	"strings"
@@ -27,6 +28,14 @@ func TestEachPrivateFieldIsChecked(t *testing.T) {
 		read[strings.ReplaceAll(call[1], `", "`, ".")] = true
 	}
 	assert.Equal(t, slices.Sorted(maps.Keys(read)), slices.Sorted(maps.Keys(ResponseFields)))
+}
+
+func TestFieldOfAnotherTypeFailsTheCheck(t *testing.T) {
+	original := ResponseFields["status"]
+	defer func() { ResponseFields["status"] = original }()
+
+	ResponseFields["status"] = reflect.TypeFor[int32]()
+	assert.EqualError(t, CheckNetHTTP(), "http.response has no field status of type int32")
 }
 
 // serveInTurn sends one request to each handler, on one connection, and waits until it has returned.
