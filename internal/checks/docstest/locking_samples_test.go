@@ -88,12 +88,17 @@ func configuredGuard(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func, w
 	return nil
 }
 
-func setStatus(ctx context.Context, db *sql.DB, order, status string) (written bool, err error) {
+func loadStatus(ctx context.Context, tx *sql.Tx, order string) (status string, err error) {
+	err = tx.QueryRowContext(ctx, "SELECT status FROM orders WHERE id = $1 FOR UPDATE", order).Scan(&status)
+	return status, err
+}
+
+func setStatus(ctx context.Context, tx *sql.Tx, order, status string) (written bool, err error) {
 	lease, ok := lock.From(ctx)
 	if !ok {
 		return false, errors.New("the request holds no lock") // It was skipped, or has no guard.
 	}
-	result, err := db.ExecContext(ctx,
+	result, err := tx.ExecContext(ctx,
 		"UPDATE orders SET status = $2, fence = $3 WHERE id = $1 AND fence <= $3",
 		order, status, lease.Fence())
 	if err != nil {

@@ -167,8 +167,11 @@ func TestFenceRejectsTheOlderHolder(t *testing.T) {
 	newer := nextHolder()
 
 	for _, holder := range []context.Context{newer, older, newer} {
-		written, err := setStatus(holder, db, "1", "paid")
+		tx, err := db.BeginTx(t.Context(), nil)
 		require.NoError(t, err)
+		written, err := setStatus(holder, tx, "1", "paid")
+		require.NoError(t, err)
+		require.NoError(t, tx.Commit())
 		assert.Equal(t, holder == newer, written)
 	}
 }
