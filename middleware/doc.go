@@ -115,7 +115,8 @@
 //
 // A lease can be lost while the handler runs. To reject the writes of such a handler, either
 // check the fence in your database (see package lock), or use pglock and call replay.Save in
-// the transaction. The second way needs no fence column.
+// the transaction. Save needs no fence column, but protects only the key of the guard that records.
+// With a fence, or under any other key, also load the rows with FOR UPDATE in that transaction.
 //
 // # Interfaces for features
 //

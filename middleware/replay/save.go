@@ -34,6 +34,10 @@ var (
 // and [WithComplete] do not apply. If the request has no Idempotency-Key, Save only
 // checks the lock.
 //
+// Save protects only the key of the innermost guard that records. If [lock.Do] or another guard
+// locks a row's key, every route and job must load that row with FOR UPDATE. Otherwise the next
+// holder of that key can overwrite a late commit.
+//
 // If Save fails, it rolls tx back. The error matches [lock.ErrLost] if a later request
 // has taken over. Database errors are wrapped, so after a serialization failure the
 // handler can call Save again in a new transaction.
