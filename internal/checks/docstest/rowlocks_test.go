@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -31,7 +32,7 @@ func TestNextHolderKeepsTheChangeOfALateCommit(t *testing.T) {
 	}
 
 	// The older holder saves, and loses its lock before its COMMIT arrives.
-	lease, err := openRedsync(t, server).Acquire(t.Context(), "order:1", lock.Options{})
+	lease, err := openRedsync(t, server.Addr()).Acquire(t.Context(), "order:1", lock.Options{})
 	require.NoError(t, err)
 	defer lease.Release(t.Context())
 	older, err := db.BeginTx(t.Context(), nil)
@@ -39,7 +40,7 @@ func TestNextHolderKeepsTheChangeOfALateCommit(t *testing.T) {
 	require.NoError(t, appendStatus(lease.Context(), older, "paid"))
 	require.NoError(t, server.Client().Del(t.Context(), "reqlock:mutex:order:1").Err())
 
-	next, err := openRedsync(t, server).Acquire(t.Context(), "order:1", lock.Options{})
+	next, err := openRedsync(t, server.Addr()).Acquire(t.Context(), "order:1", lock.Options{})
 	require.NoError(t, err)
 	defer next.Release(t.Context())
 	newer, err := db.BeginTx(t.Context(), nil)
@@ -64,8 +65,11 @@ func TestNextHolderKeepsTheChangeOfALateCommit(t *testing.T) {
 const countRowWaiters = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 
 // openRedsync returns the Locker of one process. The Locker is closed when the test ends.
-func openRedsync(t *testing.T, server *redistest.Server) lock.Locker {
-	locks, err := redsynclock.New(server.Client())
+func openRedsync(t *testing.T, addr string) lock.Locker {
+	rdb := redis.NewClient(&redis.Options{Addr: addr})
+	t.Cleanup(func() { _ = rdb.Close() })
+
+	locks, err := redsynclock.New(rdb)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = locks.Close() })
 	return locks
