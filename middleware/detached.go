@@ -19,7 +19,8 @@ import (
 // charged a card and before it has marked the order as paid, so the second request charges again.
 // With this option, the handler keeps its context and its key until the limit. Its writes succeed,
 // and are discarded. If the guard notices the disconnect before the handler starts, the handler
-// does not run, except with [WithResume].
+// usually does not run. For senders that do not wait for the response, apply [context.WithoutCancel]
+// in outer middleware.
 //
 // Put the option on the outermost guard. An inner guard's wait for its key then also continues after
 // a disconnect. Omit the option if a disconnect must stop the handler, as with an endless stream.
