@@ -16,15 +16,20 @@
 //
 // # Scheduled jobs
 //
-// Use the period as the ID, and keep the records for at least two periods. Each run of this nightly
-// job also checks the previous night, because nothing else reports a missed period. [lock.Do] keeps
-// a slow run from overlapping the next period:
+// Use the period as the ID, and keep the records for at least two periods:
 //
 //	runner, err := once.New(locks, "reports", 7*24*time.Hour) // at start-up
-//	…
-//	now := time.Now().In(zone) // your scheduler's *time.Location, the same in all processes
-//	period := now.Format(time.DateOnly)
-//	previous := now.AddDate(0, 0, -1).Format(time.DateOnly)
+//
+// In this nightly job, due is the run's scheduled time, or time.Now() before its first attempt. A
+// retry must keep due. Otherwise a retry after midnight takes the next night's ID, and that night
+// gets no report.
+//
+// Each run also checks the previous night, because nothing else reports a missed period. [lock.Do]
+// keeps a slow run from overlapping the next period:
+//
+//	day := due.In(zone) // your scheduler's *time.Location, the same in all processes
+//	period := day.Format(time.DateOnly)
+//	previous := day.AddDate(0, 0, -1).Format(time.DateOnly)
 //
 //	ctx = context.WithoutCancel(ctx)
 //	return lock.Do(ctx, locks, "job:report", lock.Options{}, func(ctx context.Context) error {
@@ -41,7 +46,7 @@
 //	})
 //
 // Do does not repeat a failed job by itself. After any error except ErrOutcomeUnknown, start the job
-// again with the same period, also after [lock.ErrBusy]. If writeReport hangs, it blocks all later
+// again with the same due time, also after [lock.ErrBusy]. If writeReport hangs, it blocks all later
 // periods until the process exits.
 //
 // # Unknown outcomes

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/once"
@@ -23,6 +24,7 @@ import (
 )
 
 // This file holds the code of docs/reference/once.md, and the repair in docs/reference/retries.md.
+// It also holds the nightly job from the comment of package once.
 
 var _ = repairPayment
 
@@ -59,10 +61,10 @@ func newReportRunner(t *testing.T, locks lock.Locker) *once.Runner {
 	return runner
 }
 
-func monthlyReport(ctx context.Context, locks lock.Locker, runner *once.Runner, zone *time.Location, writeReport func(context.Context) (int, error)) error {
-	now := time.Now().In(zone) // your scheduler's *time.Location, the same on all pods
-	period := now.Format("2006-01")
-	previous := now.AddDate(0, 0, -now.Day()).Format("2006-01")
+func monthlyReport(ctx context.Context, locks lock.Locker, runner *once.Runner, due time.Time, zone *time.Location, writeReport func(context.Context) (int, error)) error {
+	day := due.In(zone) // your scheduler's *time.Location, the same on all pods
+	period := day.Format("2006-01")
+	previous := day.AddDate(0, 0, -day.Day()).Format("2006-01")
 
 	return lock.Do(context.WithoutCancel(ctx), locks, "job:report", lock.Options{}, func(ctx context.Context) error {
 		state, err := runner.State(ctx, previous) // runs nothing
@@ -101,7 +103,7 @@ func TestMonthlyJobRunsEachPeriodOnceAndReportsAGap(t *testing.T) {
 		for _, month := range months {
 			for _, day := range []int{1, 30} {
 				sleepUntil(month, day)
-				require.NoError(t, monthlyReport(t.Context(), locks, runner, time.UTC, writeReport))
+				require.NoError(t, monthlyReport(t.Context(), locks, runner, time.Now(), time.UTC, writeReport))
 			}
 		}
 		require.Equal(t, months, written)
@@ -123,7 +125,7 @@ func TestMonthlyJobAtLocalMidnightSkipsNoMonth(t *testing.T) {
 
 		for _, month := range []time.Month{time.March, time.April} {
 			time.Sleep(time.Until(time.Date(2000, month, 1, 0, 0, 0, 0, london)))
-			require.NoError(t, monthlyReport(t.Context(), locks, runner, london, report.runWithResult))
+			require.NoError(t, monthlyReport(t.Context(), locks, runner, time.Now(), london, report.runWithResult))
 		}
 		report.assertRuns(t, 2)
 	})
@@ -135,8 +137,8 @@ func TestMonthlyJobFinishesAfterSIGTERM(t *testing.T) {
 		runner := newReportRunner(t, locks)
 		var report twoWrites
 
-		_ = monthlyReport(cancelledBetweenWrites(t), locks, runner, time.UTC, report.runWithResult)
-		require.NoError(t, monthlyReport(t.Context(), locks, runner, time.UTC, report.runWithResult))
+		_ = monthlyReport(cancelledBetweenWrites(t), locks, runner, time.Now(), time.UTC, report.runWithResult)
+		require.NoError(t, monthlyReport(t.Context(), locks, runner, time.Now(), time.UTC, report.runWithResult))
 		report.assertRuns(t, 1)
 	})
 }
@@ -148,16 +150,77 @@ func TestMonthlyJobDoesNotOverlapItsNextPeriod(t *testing.T) {
 		var february twoWrites
 
 		sleepUntil(time.January, 31)
-		require.NoError(t, monthlyReport(t.Context(), locks, runner, time.UTC, func(context.Context) (int, error) {
+		require.NoError(t, monthlyReport(t.Context(), locks, runner, time.Now(), time.UTC, func(context.Context) (int, error) {
 			sleepUntil(time.February, 1)
-			require.ErrorIs(t, monthlyReport(t.Context(), locks, runner, time.UTC, february.runWithResult), lock.ErrBusy)
+			require.ErrorIs(t, monthlyReport(t.Context(), locks, runner, time.Now(), time.UTC, february.runWithResult), lock.ErrBusy)
 			return 0, nil
 		}))
 		february.assertRuns(t, 0)
 
-		require.NoError(t, monthlyReport(t.Context(), locks, runner, time.UTC, february.runWithResult))
+		require.NoError(t, monthlyReport(t.Context(), locks, runner, time.Now(), time.UTC, february.runWithResult))
 		february.assertRuns(t, 1)
 	})
+}
+
+func nightlyReport(ctx context.Context, locks lock.Locker, runner *once.Runner, due time.Time, zone *time.Location, writeReport func(context.Context) (int, error)) error {
+	day := due.In(zone) // your scheduler's *time.Location, the same in all processes
+	period := day.Format(time.DateOnly)
+	previous := day.AddDate(0, 0, -1).Format(time.DateOnly)
+
+	ctx = context.WithoutCancel(ctx)
+	return lock.Do(ctx, locks, "job:report", lock.Options{}, func(ctx context.Context) error {
+		state, err := runner.State(ctx, previous)
+		if err != nil {
+			return err
+		}
+		if state != records.Complete {
+			slog.Warn("a report is missing", "period", previous, "state", state)
+		}
+
+		_, _, err = once.Do(ctx, runner, period, writeReport)
+		return err
+	})
+}
+
+func TestLateRetryOfAScheduledJobKeepsItsPeriod(t *testing.T) {
+	cases := map[string]struct {
+		job  func(context.Context, lock.Locker, *once.Runner, time.Time, *time.Location, func(context.Context) (int, error)) error
+		days []string
+	}{
+		"nightly": {nightlyReport, []string{"2000-01-30", "2000-01-31", "2000-02-01", "2000-02-02"}},
+		"monthly": {monthlyReport, []string{"2000-01-31", "2000-02-29", "2000-03-31", "2000-04-30"}},
+	}
+	for name, c := range cases {
+		t.Run(name, func(t *testing.T) {
+			server := redistest.Start(t)
+			newPod := func() func(time.Time, func()) error {
+				locks := openRedsync(t, server.Addr())
+				runner, err := once.New(locks, "reports", 7*24*time.Hour) // at start-up
+				require.NoError(t, err)
+				return func(due time.Time, write func()) error {
+					return c.job(t.Context(), locks, runner, due, time.UTC, func(context.Context) (int, error) {
+						write()
+						return 0, nil
+					})
+				}
+			}
+			first, second := newPod(), newPod()
+
+			var written []string
+			for _, day := range c.days {
+				due, err := time.Parse(time.DateTime, day+" 23:30:00")
+				require.NoError(t, err)
+				write := func() { written = append(written, day) }
+
+				require.NoError(t, first(due, func() {
+					write()
+					require.ErrorIs(t, second(due, write), lock.ErrBusy)
+				}))
+				require.NoError(t, second(due, write)) // By the clock, this period has ended.
+			}
+			require.Equal(t, c.days, written)
+		})
+	}
 }
 
 func onceInTransaction(ctx context.Context, runner *once.Runner, pool *pgxpool.Pool, messageID string) (int64, bool, error) {
