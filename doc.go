@@ -59,17 +59,17 @@
 //	jobsDone := make(chan struct{})
 //	go func() {
 //		defer close(jobsDone)
-//		runJobs(signalled) // After the signal, it finishes the current job and returns.
+//		runJobs(signalled) // When signalled ends, it finishes the current job and returns.
 //	}()
 //
 //	failed := make(chan error, 1)
 //	go func() { failed <- srv.ListenAndServe() }()
+//	var serveErr error
 //	select {
-//	case err := <-failed:
-//		return err
+//	case serveErr = <-failed: // for example, a busy port
 //	case <-signalled.Done():
-//		stop() // A second signal ends the process.
 //	}
+//	stop() // This cancels signalled. A second signal ends the process.
 //
 //	ctx, cancel := context.WithTimeout(context.Background(), limit)
 //	defer cancel()
@@ -79,7 +79,7 @@
 //	case <-ctx.Done():
 //		err = ctx.Err() // A request or a job is still running.
 //	}
-//	return errors.Join(err, locks.Close(), rdb.Close())
+//	return errors.Join(serveErr, err, locks.Close(), rdb.Close())
 //
 // Choose a limit above your slowest request and job. The presets let a handler run for five minutes,
 // and a chat for an hour, unless you pass middleware.WithMaxHold. The pod's grace period must cover

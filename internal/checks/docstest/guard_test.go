@@ -26,7 +26,7 @@ import (
 
 // This file holds the code of docs/reference/guard.md, docs/reference/interrupting.md and docs/operation/deployment.md.
 
-var _ = []any{interruptOlder, interruptLastEvent, serveUntilSignal}
+var _ = []any{interruptOlder, interruptLastEvent}
 
 func interruptOlder(locks lock.Locker, key keyfuncs.Func) func(http.Handler) http.Handler {
 	guarded := httplock.New(locks, key, middleware.WithInterrupt(5*time.Second))
@@ -46,16 +46,17 @@ func serveUntilSignal(srv *http.Server, background *sync.WaitGroup, locks io.Clo
 
 	failed := make(chan error, 1)
 	go func() { failed <- srv.ListenAndServe() }()
+	var serveErr error
 	select {
-	case err := <-failed:
-		return err
+	case serveErr = <-failed: // for example, a busy port
 	case <-signalled.Done():
-		stop() // A second signal ends the process.
 	}
+	stop() // A second signal ends the process.
 
 	ctx, cancel := context.WithTimeout(context.Background(), 135*time.Second)
 	defer cancel()
 	return errors.Join(
+		serveErr,
 		srv.Shutdown(ctx),        // 1. Wait for running and waiting requests.
 		waitFor(ctx, background), // 2. Wait for background work.
 		locks.Close(),            // 3. Close the Locker.
