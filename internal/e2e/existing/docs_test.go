@@ -253,8 +253,9 @@ func addEnvelopeRoute(router *gin.Engine, locks lock.Locker, key, user keyfuncs.
 		_ = json.Unmarshal(r.Body, &body) // An unreadable response is recorded.
 		return replay.Storable(r) && body.Code != "try_again"
 	}
+	window := 10 * time.Second
 	recorder, err := replay.For(locks, 24*time.Hour, replay.WithStorable(storable),
-		replay.WithUnkeyed(10*time.Second), replay.WithPrivate()) // Without these, a double click runs twice.
+		replay.WithUnkeyed(window), replay.WithPrivate()) // Without these, a double click runs twice.
 	if err != nil {
 		return err
 	}
@@ -263,7 +264,7 @@ func addEnvelopeRoute(router *gin.Engine, locks lock.Locker, key, user keyfuncs.
 		w.WriteHeader(http.StatusOK) // An ordinary API writes d.Status.
 		_ = json.NewEncoder(w).Encode(map[string]any{"code": d.Reason, "message": d.Detail})
 	}
-	guard, err := preset.DoubleClick(locks, preset.DoubleClickConfig{User: user, Resource: key},
+	guard, err := preset.DoubleClick(locks, preset.DoubleClickConfig{User: user, Resource: key, Window: window},
 		middleware.WithReplay(recorder), middleware.WithDeny(deny))
 	if err != nil {
 		return err
