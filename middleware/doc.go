@@ -103,9 +103,9 @@
 // process is overloaded, and when concurrent requests have filled [WithBodyMemory] or
 // [WithResponseMemory].
 //
-// [WithFallback] keeps requests running during an outage. Handlers in different processes can
-// then overlap, also shortly before and after the outage, unless the processes share the
-// fallback.
+// [WithFallback] keeps requests running during an outage, except those that need the store for a
+// quota's calendar limit. A handler on the fallback excludes only the guards that share that
+// fallback, even after the outage.
 //
 // # Limits
 //

@@ -27,16 +27,21 @@ import (
 //   - [lock.Open] runs requests without a lock, with the fence 0.
 //   - Any other Locker works too, except the guard's own.
 //
-// In normal operation a request holds its key in both Lockers, so a running handler
-// is still excluded when an outage begins or ends. [WithWait] covers both. If only
-// the fallback is unavailable, requests run without it.
+// In normal operation a request holds its key in both Lockers, so guards that share the
+// fallback still exclude each other when an outage begins or ends. [WithWait] covers both
+// Lockers. If only the fallback is unavailable, requests run without it.
+//
+// A handler that starts on the fallback holds its key only there, even after the outage. It can
+// overlap [lock.Do] and guards without that fallback. With memlock, it also overlaps other
+// processes, and a [Guard.Stop] without a message in those processes misses it.
 //
 // The fallback does not rescue a lease of the guard's own Locker. If that lease
 // cannot be renewed within its TTL, the handler's context is cancelled.
 // [lock.FallbackBegan], [lock.FallbackEnded] and [lock.Acquired] report its use.
 //
-// On the fallback, nothing is recorded, so a retry runs again. Do not give a payment a fallback. A
-// preset with this option also needs [WithDetach].
+// On the fallback, nothing is recorded, so a retry runs again. Do not give a fallback to a payment,
+// or to another route with its key. With this option, preset.Webhook also needs [WithDetach]. If a
+// quota's store is down too, requests with a calendar limit such as quota.PerDay still get 503.
 func WithFallback(l lock.Locker) Option {
 	return base.Option(required("WithFallback: the lock.Locker", l), func(c *config) { c.fallbackLocks = l })
 }
