@@ -16,6 +16,9 @@ import (
 // Use RemoteIP only for requests without a user, such as a sign-up. All users behind one NAT
 // share an address and would wait for each other, and one user can have several addresses.
 //
+// Never use the address as a preset's User or as a caller, because guests who share it can get each
+// other's responses. Give each new guest a random ID in a [Cookie] when you serve the page.
+//
 // The trusted prefixes are the addresses of your own proxies:
 //
 //   - Without prefixes, the Func uses only r.RemoteAddr. Behind a proxy, all clients then have

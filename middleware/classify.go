@@ -247,6 +247,9 @@ func (req *request) verify() error {
 // and Content-Language, and no other header. Requests stay equal behind any proxy
 // and across a token refresh. For the default comparison see [Fingerprint].
 //
+// For a guest, the caller must be a random ID, such as a [keyfuncs.Cookie] that you set
+// with the page. With an IP address or a constant, guests can get each other's responses.
+//
 // If another header changes the response, such as a tenant or an API version,
 // include it in the caller with [keyfuncs.Join]. The guard treats an error or an
 // empty value like that of the key function. WithCaller has no effect without

@@ -31,7 +31,8 @@ import (
 // body cannot impersonate a name that a gateway put into the header.
 //
 // This example trusts the client. In a real service, use the authenticated user
-// and nothing else, for example ginlock.Value("userID").
+// and nothing else, for example ginlock.Value("userID"). Give a guest a random
+// cookie, because guests who share an address can read each other's answers.
 var userKey = keyfuncs.FirstOf(
 	keyfuncs.Join(keyfuncs.Const("header"), keyfuncs.Header(chatapi.UserHeader)),
 	keyfuncs.Join(keyfuncs.Const("token"), keyfuncs.Bearer),

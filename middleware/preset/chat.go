@@ -22,6 +22,9 @@ type ChatConfig struct {
 	//
 	// If a user ID can occur in several tenants, User must be keyfuncs.Join(tenant, user).
 	// Otherwise one tenant can get another's answer.
+	//
+	// For a guest, User must return a random ID, such as a [keyfuncs.Cookie] that you set with the
+	// page. With an IP address or a constant, guests can get each other's answers.
 	User, Session keyfuncs.Func
 
 	// Keep is the time for which a finished answer can be replayed and resumed. The default is

@@ -33,6 +33,15 @@ func oneGinRoute(locks lock.Locker, key keyfuncs.Func) http.Handler {
 	return router
 }
 
+func identifyGuest(c *gin.Context) {
+	id, err := keyfuncs.Cookie("guest")(c.Request)
+	if err != nil {
+		c.AbortWithStatus(http.StatusUnauthorized)
+		return
+	}
+	c.Set("userID", "guest:"+id)
+}
+
 type userIDKey struct{}
 
 func userFromContext(mux *http.ServeMux, locks lock.Locker, authenticate func(http.Handler) http.Handler, checkout http.HandlerFunc) {

@@ -112,6 +112,19 @@ func TestKeyHasTheUserOfTheContext(t *testing.T) {
 	assert.Equal(t, http.StatusBadRequest, call(mux, "POST /checkout").Code)
 }
 
+func TestGuestSharesNoKeyWithAGuestOrAUser(t *testing.T) {
+	gin.SetMode(gin.TestMode)
+	router := gin.New()
+	router.POST("/", identifyGuest, ginlock.New(memlock.New(), ginlock.Value("userID")), gin.WrapF(writeKey))
+	keyOfGuest := func(id string) string {
+		return call(router, "POST /", sitetest.Set("Cookie", "guest="+id)).Body.String()
+	}
+
+	assert.Regexp(t, "^guest:", keyOfGuest("ann"))
+	assert.NotEqual(t, keyOfGuest("1"), keyOfGuest("2"))
+	assert.Equal(t, http.StatusUnauthorized, call(router, "POST /").Code)
+}
+
 func TestTunedGuardUsesItsTTL(t *testing.T) {
 	rdb := redistest.Start(t).Client()
 	var ttl time.Duration
