@@ -21,6 +21,9 @@ import (
 // up, the guard rejects the request as [RateLimited] or [InsufficientQuota] without
 // waiting for the key. If the Budget's store fails, the reason is [Unavailable].
 //
+// With quota.WithTransport, each model call reserves its own tokens. The handler then
+// starts if any quota is left, and a call that does not fit is rejected.
+//
 // A token limit makes the guard read the body; see [WithMaxBody]. The subject should
 // be the user, whatever the guard's key is, and all guards of a service should share
 // one Budget. Nested guards with the same Budget charge a request once. With different
