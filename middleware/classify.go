@@ -245,7 +245,8 @@ func (req *request) verify() error {
 // The guard then compares the caller, method, host, URL, body, Origin, Accept,
 // Accept-Charset, Accept-Encoding, Accept-Language, Content-Type, Content-Encoding
 // and Content-Language, and no other header. Requests stay equal behind any proxy
-// and across a token refresh. For the default comparison see [Fingerprint].
+// and across a token refresh, unless the token is in the URL or the body. For the
+// default comparison see [Fingerprint].
 //
 // For a guest, the caller must be a random ID, such as a [keyfuncs.Cookie] that you set
 // with the page. With an IP address or a constant, guests can get each other's responses.

@@ -22,6 +22,9 @@ import (
 // usually does not run. For senders that do not wait for the response, apply [context.WithoutCancel]
 // in outer middleware.
 //
+// A call that ends at the limit can return an error that does not match [context.Canceled], as
+// net/http's client does. To detect the cancellation, check ctx.Err() and not the call's error.
+//
 // Put the option on the outermost guard. An inner guard's wait for its key then also continues after
 // a disconnect. Omit the option if a disconnect must stop the handler, as with an endless stream.
 //

@@ -119,7 +119,8 @@ func WithHandoff(callers int) Option {
 
 // WithRestartGrace sets how long no free key is granted after Redis has started.
 // A restarted server may have lost locks whose holders are still working, and the
-// grace period gives those holders time to notice.
+// grace period gives those holders time to notice. A Redis that started before the
+// Locker was created causes no grace period, even if it has just restarted.
 //
 // The default is the longest TTL that the Locker has used. With a shorter period,
 // two holders can overlap after a restart that loses data. Zero disables the grace
