@@ -284,7 +284,7 @@ func WithIgnoredHeaders(names ...string) Option {
 //
 // The guard calls f concurrently with the whole body, which f must not modify, and
 // treats an error like that of the key function. If f calls Fingerprint, the guard
-// may call f a second time to find records of the first release.
+// may call f a second time for the same request, so f must have no side effects.
 // WithFingerprint has no effect without [WithJoin], [WithReplay] or [WithInterrupt].
 func WithFingerprint(f func(r *http.Request, body []byte) (string, error)) Option {
 	return base.Option(required("WithFingerprint: the function", f), func(c *config) { c.fingerprint = f })

@@ -16,7 +16,9 @@ func (req *request) isWhole(w http.ResponseWriter, sent respwriter.Progress) boo
 	late := lateSuccess(req.next, sent)
 	isWebhook := req.guard.preset.PerKey
 
-	// Only an adapter can tell a handler's empty 200 from the default of an inner router.
+	// If a cancelled handler returns without a response, a router inside the guard can send an
+	// empty 200. Recording that 200 would lose the event. Only an adapter such as ginlock can report
+	// that the handler itself has set the status.
 	_, isAdapter := req.next.(optional.LateResponder[*respwriter.LateSuccess])
 	if isWebhook && !isAdapter {
 		mayBeRouterDefault := late.Status() == http.StatusOK && sent.Size() == 0

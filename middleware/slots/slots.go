@@ -1,6 +1,7 @@
 // Package slots shares a fixed number of upstream calls between all processes of a service. Use it
-// if a model server or a provider accepts only N concurrent calls. Further requests wait. Tenants
-// get free slots in rotation, and the requests of one tenant get them in the order of arrival.
+// if a model server or a provider accepts only N concurrent calls. Further requests wait. Users
+// get free slots in rotation, and the requests of one user get them in the order of arrival.
+// The API calls a user a tenant, because you can also pass a group such as a team.
 //
 // Pass a [Pool] to middleware.WithSlots, or call [Pool.Acquire] around each upstream call.
 //

@@ -57,7 +57,9 @@ func (w Wait) Overloaded() bool {
 	if delay > maxReadDelay {
 		return true
 	}
-	// A reply in the first half of the wait can be the last one before an outage.
+
+	// The server counts as running only if it has replied to another call in the second half of
+	// this wait. An earlier reply proves nothing, because an outage can have begun after it.
 	serverReplies := w.SilentSteps <= w.Steps/2
 	return serverReplies && (w.Queued || delay > idleDelay)
 }
