@@ -68,7 +68,8 @@ type ChatConfig struct {
 //   - It reaches another process, and l is not from redislock.New. With any other Locker except
 //     memlock, Chat warns once. To accept that limit without a warning, pass your own WithJoin.
 //
-// The package comment lists further precautions.
+// The package comment lists further precautions. If your page must stay as it is, follow
+// https://github.com/reqlock/reqlock/blob/main/docs/guides/existing-chat.md instead of using Chat.
 //
 // The key is keyfuncs.Join(c.User, c.Session). Chat stands for these options, followed by opts:
 //
