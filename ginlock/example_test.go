@@ -20,16 +20,18 @@ import (
 func ExampleNew() {
 	locks := memlock.New() // or redsynclock.New, to exclude other processes too
 
-	auth := func(c *gin.Context) { c.Set("userID", "u1") } // your authentication
-	key := keyfuncs.Join(ginlock.Value("userID"), keyfuncs.PathValue("session"))
-
-	router := gin.New()
-	router.Use(gin.Recovery(), ginlock.QuietAborts())
-	chats := router.Group("/sessions/:session", auth)
-	chats.POST("/messages", ginlock.New(locks, key, middleware.WithDetach(time.Minute)), func(c *gin.Context) {
+	authenticate := func(c *gin.Context) { c.Set("userID", "u1") } // your authentication
+	saveMessage := func(c *gin.Context) {
 		lease, _ := lock.From(c.Request.Context())
 		c.String(http.StatusOK, "this request holds %s", lease.Key())
-	})
+	}
+	router := gin.New()
+	router.Use(gin.Recovery())
+
+	key := keyfuncs.Join(ginlock.Value("userID"), keyfuncs.PathValue("session"))
+	guarded := ginlock.New(locks, key, middleware.WithDetach(time.Minute))
+	router.Use(ginlock.QuietAborts())
+	router.POST("/sessions/:session/messages", authenticate, guarded, saveMessage)
 
 	w := httptest.NewRecorder()
 	router.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/sessions/s1/messages", nil))

@@ -21,12 +21,12 @@ func ExampleNew() {
 		lease, _ := lock.From(r.Context())
 		fmt.Fprintf(w, "this request holds %s\n", lease.Key())
 	})
-	user := keyfuncs.Header("X-User-ID") // only if your gateway sets this header
-	key := keyfuncs.Join(user, keyfuncs.PathValue("session"))
-	guarded := httplock.New(locks, key, middleware.WithDetach(time.Minute))
 
 	// Wrap the handler and not the mux, because the mux sets {session}.
 	mux := http.NewServeMux()
+	user := keyfuncs.Header("X-User-ID") // only if your gateway sets this header
+	key := keyfuncs.Join(user, keyfuncs.PathValue("session"))
+	guarded := httplock.New(locks, key, middleware.WithDetach(time.Minute))
 	mux.Handle("POST /sessions/{session}/messages", guarded(saveMessage))
 
 	r := httptest.NewRequest(http.MethodPost, "/sessions/s1/messages", nil)

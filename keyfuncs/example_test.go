@@ -16,6 +16,7 @@ import (
 // Each session of each user has its own lock. The key function runs inside the route's handler,
 // because the mux sets the path value.
 func ExampleJoin() {
+	// One lock for each session of each user.
 	key := keyfuncs.Join(keyfuncs.Header("X-User-ID"), keyfuncs.PathValue("session"))
 
 	mux := http.NewServeMux()

@@ -210,7 +210,7 @@ func appendEscaped(key []byte, s string) []byte {
 // The key does not include its source. If the sources have different meanings, give each a
 // namespace. Otherwise one user could get another user's key:
 //
-//	keyfuncs.FirstOf(
+//	key := keyfuncs.FirstOf(
 //		keyfuncs.Join(keyfuncs.Const("user"), keyfuncs.Header("X-User-ID")),
 //		keyfuncs.Join(keyfuncs.Const("token"), keyfuncs.Bearer),
 //	)

@@ -3,11 +3,9 @@
 //
 // Call [Run] from a test of the implementation:
 //
-//	func TestConformance(t *testing.T) {
-//		locktest.Run(t, func(t *testing.T) locktest.Fixture {
-//			return locktest.Fixture{Locker: memlock.New()}
-//		})
-//	}
+//	locktest.Run(t, func(t *testing.T) locktest.Fixture {
+//		return locktest.Fixture{Locker: memlock.New()}
+//	})
 //
 // Each case is a subtest that is named after the rule that it checks. If the Locker has no
 // other processes, cannot lose a lease or has no backend, leave those fields of the [Fixture]

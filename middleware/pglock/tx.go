@@ -156,8 +156,8 @@ type SQLQuerier interface {
 
 // ORMTx is like [SQLTx] for a library that wraps a transaction of database/sql:
 //
-//	pglock.ORMTx(tx)                    // sqlx
-//	pglock.ORMTx(tx.Statement.ConnPool) // GORM
+//	pglock.ORMTx(sqlxTx)
+//	pglock.ORMTx(gormTx.Statement.ConnPool)
 //
 // tx must also have the method Rollback() error. If tx is not a transaction, for example
 // outside GORM's Transaction method, Save fails.

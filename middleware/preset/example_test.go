@@ -24,7 +24,8 @@ func ExampleChat() {
 	locks := memlock.New()        // in production: redislock.New, which shares a running answer between processes
 	user := keyfuncs.Const("ann") // in production: the authenticated user
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
-	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat}, middleware.WithBufferedBody())
+	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat},
+		middleware.WithBufferedBody())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -52,10 +53,11 @@ func ExampleChat() {
 		}
 	})
 
-	mux := http.NewServeMux() // In production, authenticate all three routes.
-	mux.Handle("POST /chats/{chat}/messages", httplock.Wrap(guard)(answer))
-	mux.HandleFunc("GET /chats/{chat}/stream", guard.Resume)
-	mux.HandleFunc("POST /chats/{chat}/stop", guard.Stop)
+	authenticate := func(next http.Handler) http.Handler { return next } // in production: your middleware
+	mux := http.NewServeMux()
+	mux.Handle("POST /chats/{chat}/messages", authenticate(httplock.Wrap(guard)(answer)))
+	mux.Handle("POST /chats/{chat}/stop", authenticate(http.HandlerFunc(guard.Stop)))
+	mux.Handle("GET /chats/{chat}/stream", authenticate(http.HandlerFunc(guard.Resume)))
 
 	for range 2 {
 		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/chats/1/messages", nil)
@@ -140,8 +142,10 @@ func ExamplePayments() {
 			w.WriteHeader(http.StatusCreated)
 		}
 	})
+
+	authenticate := func(next http.Handler) http.Handler { return next } // in production: your middleware
 	mux := http.NewServeMux()
-	mux.Handle("POST /orders/{order}/pay", httplock.Wrap(guard)(pay))
+	mux.Handle("POST /orders/{order}/pay", authenticate(httplock.Wrap(guard)(pay)))
 
 	firstTab := http.Header{"Idempotency-Key": {"a"}}
 	secondTab := http.Header{"Idempotency-Key": {"b"}}

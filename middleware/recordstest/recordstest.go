@@ -1,8 +1,6 @@
-// Package recordstest is the conformance suite for implementations of [records.Store].
+// Package recordstest is the conformance suite for implementations of [records.Store]. Call [Run] from a test:
 //
-//	func TestStore(t *testing.T) {
-//		recordstest.Run(t, func(t *testing.T) records.Store { return openStore(t) })
-//	}
+//	recordstest.Run(t, func(t *testing.T) records.Store { return openStore(t) })
 //
 // The suite also checks [records.Reclaimer] if the Store implements it. It does not simulate
 // outages. Applications that use a store of this module do not need this package.

@@ -25,7 +25,8 @@ func ExampleFor() {
 	}
 	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.Query("order")))
 	user := keyfuncs.Header("X-User-ID") // in a real service, the authenticated user
-	guarded := httplock.New(locks, key, middleware.WithReplay(recorder), middleware.WithCaller(user), middleware.WithDetach(time.Minute))
+	guarded := httplock.New(locks, key, middleware.WithReplay(recorder),
+		middleware.WithCaller(user), middleware.WithDetach(time.Minute))
 	pay := guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Println("charging the card")
 		w.WriteHeader(http.StatusCreated)

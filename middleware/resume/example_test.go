@@ -38,10 +38,12 @@ func ExampleFor() {
 		}
 	})
 
+	// A disconnect does not stop the handler, so the page needs a stop route.
+	authenticate := func(next http.Handler) http.Handler { return next } // in production: your middleware
 	mux := http.NewServeMux()
-	mux.Handle("POST /chats/{chat}", httplock.Wrap(guard)(chat))
-	mux.HandleFunc("POST /chats/{chat}/stop", guard.Stop) // A disconnect does not stop the handler.
-	mux.HandleFunc("GET /chats/{chat}/stream", guard.Resume)
+	mux.Handle("POST /chats/{chat}", authenticate(httplock.Wrap(guard)(chat)))
+	mux.Handle("POST /chats/{chat}/stop", authenticate(http.HandlerFunc(guard.Stop)))
+	mux.Handle("GET /chats/{chat}/stream", authenticate(http.HandlerFunc(guard.Resume)))
 
 	event := regexp.MustCompile(`data: (.*)\nid: (.*)\n`) // The guard adds the IDs.
 	receive := func(r *http.Request) [][]string {

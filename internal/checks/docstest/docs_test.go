@@ -1,10 +1,12 @@
 package docstest_test
 
 import (
+	"go/format"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -20,6 +22,14 @@ var (
 	link    = regexp.MustCompile(`\]\(([^)\s]+)\)`)
 	heading = regexp.MustCompile(`(?m)^#+ (.+)$`)
 	dropped = regexp.MustCompile(`[^\p{L}\p{N}_ -]`) // from a heading's anchor
+
+	commentBlock  = regexp.MustCompile(`(?m)^\t*//\t.*\n(\t*//(\t.*)?\n)*`)
+	commentMarker = regexp.MustCompile(`(?m)^\t*//\t?`)
+	looksLikeGo   = regexp.MustCompile(`(?m)\w\(|:=|^\w+\.[A-Z]`) // Other blocks are tables, commands or output.
+
+	// gap matches the lines of a comment's sample for which its copy can have other lines. An Example
+	// cannot return an error.
+	gap = regexp.MustCompile(`(?m)^\t*…\n|^if err != nil {\n\treturn err\n}\n`)
 )
 
 // pages match the documentation.
@@ -27,12 +37,12 @@ var pages = []string{"*.md", "docs/*.md", "docs/*/*.md", "examples/*.md", "examp
 
 // sources match the files that compile the Go code of the documentation.
 var sources = []string{
-	"examples/*/main.go", "examples/chat/*.go", "examples/payments/*.go",
+	"examples/*/main.go", "examples/chat/*.go", "examples/payments/*.go", "*/example_test.go", "middleware/*/example_test.go",
 	"internal/checks/docstest/*_test.go", "internal/checks/docstest/testdata/*/main.go", "internal/e2e/*/*docs_test.go",
 }
 
 const missingCopy = `%s: no source file compiles the code below.
-Put the same lines in a test file of internal/checks/docstest, or update the copy that exists.
+Put the same lines in an Example or a test file of internal/checks/docstest, or update the copy that exists.
 If the code imports a module that the root go.mod lacks, use internal/e2e/*/docs_test.go.
 
 %s`
@@ -63,6 +73,54 @@ func TestDocs(t *testing.T) {
 			}
 		}
 	}
+}
+
+// TestDocsInComments checks that all samples in Go comments are compiled.
+func TestDocsInComments(t *testing.T) {
+	t.Chdir("../../..")
+	var compiled []string
+	for _, source := range glob(t, sources...) {
+		compiled = append(compiled, unindent(read(t, source)))
+	}
+	require.NotEmpty(t, commentSamples(read(t, "doc.go")))
+
+	for _, file := range goFiles(t, ".") {
+		for _, sample := range commentSamples(read(t, file)) {
+			// A sample that lacks its last line would still match its copy.
+			_, err := format.Source([]byte(gap.ReplaceAllString(sample, "")))
+			assert.NoError(t, err, "%s:\n%s", file, sample)
+
+			hasCopy := func(source string) bool { return containsInOrder(source, gap.Split(sample, -1)) }
+			assert.True(t, slices.ContainsFunc(compiled, hasCopy), missingCopy, file, sample)
+		}
+	}
+}
+
+// commentSamples returns the blocks of Go code in the comments of a source file.
+func commentSamples(source string) (samples []string) {
+	if !strings.Contains(source, "//\t") {
+		return nil // much faster than the regular expression
+	}
+
+	for _, block := range commentBlock.FindAllString(source, -1) {
+		text := commentMarker.ReplaceAllString(block, "")
+		if looksLikeGo.MatchString(text) {
+			samples = append(samples, strings.TrimSpace(text)+"\n")
+		}
+	}
+	return samples
+}
+
+// containsInOrder reports whether the unindented source has the lines of each part, after those of the previous part.
+func containsInOrder(source string, parts []string) bool {
+	for _, part := range parts {
+		_, rest, found := strings.Cut(source, unindent(part))
+		if !found {
+			return false
+		}
+		source = "\n" + rest
+	}
+	return true
 }
 
 // Each example with its own module has a guide. TestDocs checks the Go code of that guide.

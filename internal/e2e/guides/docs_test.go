@@ -14,13 +14,14 @@ import (
 
 	"github.com/gin-gonic/gin"
 	"github.com/openai/openai-go/v3"
+	"github.com/openai/openai-go/v3/option"
 
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/once"
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
-// This file has the prompt cache of docs/guides/chat.md.
+// This file has the prompt cache of docs/guides/chat.md, and the sample in the comment of quota.Transport.
 
 type assistant struct {
 	client openai.Client
@@ -119,4 +120,9 @@ func (a *assistant) respond(c *gin.Context, params openai.ChatCompletionNewParam
 	}
 	c.SSEvent("", gin.H{"finishReason": answer.FinishReason})
 	c.SSEvent("", "[DONE]")
+}
+
+func _() openai.Client {
+	ai := openai.NewClient(option.WithHTTPClient(&http.Client{Transport: quota.Transport(nil)}))
+	return ai
 }

@@ -3,13 +3,11 @@
 // [Start] starts one on a free port of the loopback interface, with its files
 // in the test's temporary directory, and stops it when the test ends:
 //
-//	func TestSomething(t *testing.T) {
-//		srv := redistest.Start(t, "maxmemory 5mb")
-//		rdb := redis.NewClient(&redis.Options{Addr: srv.Addr()}) // under test
-//		defer rdb.Close()
-//		…
-//		require.Empty(t, srv.Keys("*"))
-//	}
+//	srv := redistest.Start(t, "maxmemory 5mb")
+//	rdb := redis.NewClient(&redis.Options{Addr: srv.Addr()}) // under test
+//	defer rdb.Close()
+//	…
+//	require.Empty(t, srv.Keys("*"))
 //
 // The server can be paused, killed and restarted. [Server.Monitor] records the commands that it
 // runs, and marks those that scripts call. [Server.Commands] counts commands cheaply. A [Proxy]
