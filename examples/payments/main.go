@@ -83,7 +83,7 @@ func prepareDatabase(ctx context.Context, db *pgxpool.Pool) error {
 	if err := pglock.Migrate(ctx, db); err != nil {
 		return err
 	}
-	if _, err := db.Exec(ctx, selectOrder, ""); err != nil {
+	if _, err := db.Exec(ctx, selectOrder, nil); err != nil { // NULL suits every type of ID.
 		return fmt.Errorf("the database needs the table of schema.sql: %w", err)
 	}
 	return nil

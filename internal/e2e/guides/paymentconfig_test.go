@@ -35,3 +35,14 @@ func TestPaymentServiceHidesThePasswordOfAnInvalidDatabaseURL(t *testing.T) {
 
 	assert.Contains(t, startWith(pgtest.Database(t)+"&application_name=shop@pod"), "table of schema.sql", "a valid URL can have a second @")
 }
+
+func TestPaymentServiceStartsWithNumericOrderIDs(t *testing.T) {
+	t.Parallel()
+	db := pgtest.Database(t)
+	pgtest.Exec(t, db, read(t, examplePath("payments", "schema.sql")))
+	pgtest.Exec(t, db, "ALTER TABLE orders ALTER id TYPE bigint USING id::bigint")
+	provider := serve(t, http.NotFoundHandler())
+
+	p := startPod(t, buildExample(t, "payments"), "DATABASE_URL="+db, "PROVIDER_URL="+provider.URL, "WEBHOOK_SECRET=a")
+	assert.Equal(t, http.StatusOK, p.send(t, "ann", "GET /orders/42", "").StatusCode)
+}
