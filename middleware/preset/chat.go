@@ -74,9 +74,9 @@ type ChatConfig struct {
 // The key is keyfuncs.Join(c.User, c.Session). Chat stands for these options, followed by opts:
 //
 //	middleware.WithCaller(c.User)
-//	middleware.WithJoin(sharer)         // join.For(l, join.WithPrivate())
-//	middleware.WithReplay(recorder)     // replay.For(c.Store, c.Keep)
-//	middleware.WithResume(log, c.User)  // resume.For(c.Store, resume.WithKeep(c.Keep))
+//	middleware.WithJoin(sharer)        // join.For(l, join.WithPrivate())
+//	middleware.WithReplay(recorder)    // replay.For(c.Store, c.Keep)
+//	middleware.WithResume(log, c.User) // resume.For(c.Store, resume.WithKeep(c.Keep))
 //	middleware.WithDeny(middleware.OpenAIErrors)
 //	middleware.WithMaxHold(time.Hour)
 //	middleware.WithOutageWait(5 * time.Second)
