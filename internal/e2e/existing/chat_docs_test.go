@@ -134,7 +134,7 @@ func (s *chatService) answer(c *gin.Context) {
 		}
 		sendEvent(c.Writer, c.Request, "error", "The answer is incomplete.")
 		c.Writer.Flush()
-		panic(http.ErrAbortHandler)
+		panic(http.ErrAbortHandler) // breaks the connection
 	}
 	sendEvent(c.Writer, c.Request, "done", "")
 }

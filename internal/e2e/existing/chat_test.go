@@ -95,6 +95,8 @@ func TestChatWithTwoRoutesAnswersEachQuestion(t *testing.T) {
 		get := []sitetest.Change{sitetest.Method(http.MethodGet), sitetest.Path("/chats/1/answer")}
 
 		s.ask(0, "tea?", post)
+		assert.Equal(t, "[error]Another question is open.", s.ask(pod, "milk?", post))
+
 		first := s.startAsking(0, "", get...)
 		time.Sleep(time.Second)
 		s.ask(pod, "milk?", post)
@@ -102,7 +104,7 @@ func TestChatWithTwoRoutesAnswersEachQuestion(t *testing.T) {
 		assert.Equal(t, "1: tea[done]", <-first)
 		assert.Equal(t, []string{"tea?", "1: tea", "milk?", "2: milk"}, s.messages())
 
-		assert.Empty(t, s.ask(pod, "", get...), "no question is open")
+		assert.Equal(t, "[error]No question is open.", s.ask(pod, "", get...))
 		assert.EqualValues(t, 2, s.calls.Load())
 	})
 }

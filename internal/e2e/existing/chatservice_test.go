@@ -48,6 +48,7 @@ type chatService struct {
 
 	mu      sync.Mutex
 	history []string // A question ends with "?".
+	changed time.Time
 }
 
 const tokensPerAnswer = 50
@@ -149,21 +150,35 @@ func (s *chatService) askModel(ctx context.Context, history []string, send func(
 }
 
 func (s *chatService) postQuestion(c *gin.Context) {
+	if open, age := s.openQuestion(); open && age < 5*time.Second {
+		c.JSON(http.StatusConflict, gin.H{"type": "error", "text": "Another question is open."})
+		return
+	}
+	s.add(questionOf(c))
+}
+
+func questionOf(c *gin.Context) string {
 	body, _ := c.GetRawData()
-	s.add(cmp.Or(string(body), c.Query("text")))
+	return cmp.Or(string(body), c.Query("text"))
 }
 
 func (s *chatService) saveQuestion(c *gin.Context) (history []string, ok bool) {
 	if c.FullPath() != "/chats/:chat/answer" {
-		s.postQuestion(c)
+		s.add(questionOf(c))
 	}
 
-	history = s.messages()
-	if !strings.HasSuffix(history[len(history)-1], "?") {
-		c.Status(http.StatusNoContent)
+	if open, _ := s.openQuestion(); !open {
+		sendEvent(c.Writer, c.Request, "error", "No question is open.")
 		return nil, false
 	}
-	return history, true
+	return s.messages(), true
+}
+
+func (s *chatService) openQuestion() (open bool, age time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	open = len(s.history) > 0 && strings.HasSuffix(s.history[len(s.history)-1], "?")
+	return open, time.Since(s.changed)
 }
 
 func (s *chatService) saveAnswer(ctx context.Context, _ []string, text string, complete bool) error {
@@ -183,6 +198,7 @@ func (s *chatService) add(message string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.history = append(s.history, message)
+	s.changed = time.Now()
 }
 
 func (s *chatService) messages() []string {
