@@ -81,7 +81,8 @@ func TestChatAnswersAnEqualMessageAfterTheLastEvent(t *testing.T) {
 		assert.Equal(t, "2: more[done]", s.ask(pod, "more?"))
 
 		// A follower must not get its last event too early either.
-		s.ask(0, "more?", dropAfter(t, 200*time.Millisecond))
+		s.startAsking(0, "more?")
+		time.Sleep(200 * time.Millisecond)
 		assert.Equal(t, "3: more[done]", s.ask(pod, "more?"))
 		assert.Equal(t, "4: more[done]", s.ask(0, "more?"))
 	})
