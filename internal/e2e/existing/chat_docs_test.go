@@ -60,15 +60,10 @@ func runChatPod(router *gin.Engine, rdb redis.UniversalClient, authenticate gin.
 	router.POST("/chats/:chat/messages", authenticate, guarded, s.answer)
 	router.POST("/chats", authenticate, guarded, s.answer)
 
-	noReconnect := func(c *gin.Context) {
-		if c.GetHeader("Last-Event-ID") != "" {
-			c.AbortWithStatus(http.StatusNoContent)
-		}
-	}
-	router.GET("/chats/:chat/ask", noReconnect, authenticate, guarded, s.answer) // ?text=…
+	router.GET("/chats/:chat/ask", authenticate, eventSource, guarded, s.answer)
 
 	router.POST("/chats/:chat/questions", authenticate, guard(), s.postQuestion)
-	router.GET("/chats/:chat/answer", noReconnect, authenticate, guard(middleware.WithQuota(budget)), s.answer)
+	router.GET("/chats/:chat/answer", authenticate, eventSource, guard(middleware.WithQuota(budget)), s.answer)
 
 	serve(budget)
 	return nil
@@ -94,7 +89,9 @@ func deny(w http.ResponseWriter, r *http.Request, d middleware.Denial) {
 		text = "Today's budget is too low."
 	}
 
-	if r.Method == http.MethodGet { // EventSource needs the status 200.
+	if r.Method == http.MethodGet {
+		w.Header().Set("Content-Type", "text/event-stream")
+		w.WriteHeader(d.Status)
 		sendEvent(w, r, "error", text)
 		return
 	}
@@ -129,12 +126,23 @@ func (s *chatService) answer(c *gin.Context) {
 	if err != nil {
 		log.Printf("incomplete answer: %q", err)
 		if !c.Writer.Written() {
-			c.AbortWithStatus(http.StatusInternalServerError) // After a rejected call, deny replaces this.
+			deny(c.Writer, c.Request, middleware.Denial{Status: 500}) // The budget's denial can replace this.
 			return
 		}
 		sendEvent(c.Writer, c.Request, "error", "The answer is incomplete.")
 		c.Writer.Flush()
-		panic(http.ErrAbortHandler) // breaks the connection
+		panic(http.ErrAbortHandler)
 	}
 	sendEvent(c.Writer, c.Request, "done", "")
+}
+
+type always200 struct{ gin.ResponseWriter }
+
+func (always200) WriteHeader(int) {}
+
+func eventSource(c *gin.Context) {
+	if c.GetHeader("Last-Event-ID") != "" { // from sendEvent
+		c.AbortWithStatus(http.StatusNoContent)
+	}
+	c.Writer = always200{c.Writer}
 }

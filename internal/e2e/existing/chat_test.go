@@ -24,7 +24,10 @@ import (
 func onEachPod(t *testing.T, test func(t *testing.T, pod int)) {
 	for pod := range 2 {
 		t.Run(fmt.Sprint("pod ", pod), func(t *testing.T) {
-			bubble.Test(t, func(t *testing.T) { test(t, pod) })
+			bubble.Test(t, func(t *testing.T) {
+				forbidWarnings(t)
+				test(t, pod)
+			})
 		})
 	}
 }
@@ -105,7 +108,7 @@ func TestChatWithTwoRoutesAnswersEachQuestion(t *testing.T) {
 		assert.Equal(t, "1: tea[done]", <-first)
 		assert.Equal(t, []string{"tea?", "1: tea", "milk?", "2: milk"}, s.messages())
 
-		assert.Equal(t, "[error]No question is open.", s.ask(pod, "", get...))
+		assert.Equal(t, "[error]The chat cannot answer now.", s.ask(pod, "", get...), "no question is open")
 		assert.EqualValues(t, 2, s.calls.Load())
 	})
 }
@@ -144,6 +147,7 @@ func TestChatShowsEachFailure(t *testing.T) {
 		saved    []string
 	}{
 		"budget":    {question: "novel?", shown: "[error]Today's budget is too low.", saved: []string{"novel?"}},
+		"no text":   {question: "down?", shown: "[error]The chat cannot answer now.", saved: []string{"down?"}},
 		"model":     {question: "fail?", shown: "1: " + incomplete, saved: []string{"fail?", "1: …"}},
 		"save":      {question: "tea?", saveErr: errors.New("disk full"), shown: "1: tea" + incomplete, saved: []string{"tea?"}},
 		"lost lock": {question: "tea?", lost: true, shown: "1: " + incomplete, saved: []string{"tea?"}},
@@ -161,6 +165,23 @@ func TestChatShowsEachFailure(t *testing.T) {
 	}
 }
 
+func TestChatWithTwoRoutesSendsFailuresAsEvents(t *testing.T) {
+	for question, want := range map[string]string{"novel?": "budget is too low", "down?": "cannot answer", "fail?": "incomplete"} {
+		bubble.Test(t, func(t *testing.T) {
+			forbidWarnings(t)
+			s := &chatService{}
+			s.startInBubble(t)
+
+			s.ask(0, question, sitetest.Path("/chats/1/questions"))
+			got := sitetest.Read(s.pods[1].Client().Get(s.pods[1].URL + "/chats/1/answer"))
+			assert.Equal(t, http.StatusOK, got.StatusCode, question)
+			assert.Equal(t, "text/event-stream", got.Header.Get("Content-Type"), question)
+			assert.Contains(t, got.Text, want)
+			assert.Equal(t, question == "fail?", got.Err != nil, "only a partial answer is aborted")
+		})
+	}
+}
+
 func TestChatWithEventSourceShowsOneResponse(t *testing.T) {
 	for name, tt := range map[string]struct {
 		question string
@@ -170,6 +191,7 @@ func TestChatWithEventSourceShowsOneResponse(t *testing.T) {
 	}{
 		"answer":       {"tea?", false, "1: tea", 1},
 		"failed model": {"fail?", false, "1: The answer is incomplete.", 1},
+		"no text":      {"down?", false, "The chat cannot answer now.", 1},
 		"low budget":   {"novel?", false, "Today's budget is too low.", 0},
 		"busy chat":    {"tea?", true, "The chat cannot answer now.", 1},
 	} {

@@ -24,6 +24,7 @@ import (
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
@@ -91,16 +92,22 @@ func (s *chatService) startPod(t *testing.T, rdb redis.UniversalClient) {
 	s.pods = append(s.pods, sitetest.Serve(t, router, false))
 }
 
-// serveModel answers its first call, "tea?", with "1: " and "tea". After "fail?", it omits the second part.
+// serveModel answers its first call, "tea?", with "1: " and "tea". After "fail?", it omits the second part,
+// and after "down?" both parts.
 func (s *chatService) serveModel(w http.ResponseWriter, r *http.Request) {
 	var call struct{ Messages [1]struct{ Content string } }
 	body, _ := io.ReadAll(r.Body)
 	_ = json.Unmarshal(body, &call)
 	topic := strings.TrimSuffix(call.Messages[0].Content, "?")
+	number := s.calls.Add(1)
+	if topic == "down" {
+		w.WriteHeader(http.StatusServiceUnavailable)
+		return
+	}
 
 	const chunk = `data: {"object":"chat.completion.chunk","choices":`
 	w.Header().Set("Content-Type", "text/event-stream")
-	fmt.Fprintf(w, chunk+`[{"delta":{"content":"%d: "}}]}`+"\n\n", s.calls.Add(1))
+	fmt.Fprintf(w, chunk+`[{"delta":{"content":"%d: "}}]}`+"\n\n", number)
 	w.(http.Flusher).Flush()
 	if !base.Sleep(r.Context(), s.answerTime) || topic == "fail" {
 		return
@@ -168,7 +175,7 @@ func (s *chatService) saveQuestion(c *gin.Context) (history []string, ok bool) {
 	}
 
 	if open, _ := s.openQuestion(); !open {
-		sendEvent(c.Writer, c.Request, "error", "No question is open.")
+		deny(c.Writer, c.Request, middleware.Denial{Status: http.StatusConflict})
 		return nil, false
 	}
 	return s.messages(), true
