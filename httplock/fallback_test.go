@@ -17,7 +17,8 @@ import (
 func TestFallbackSwitchWaitsForTheRunningHandler(t *testing.T) {
 	server := redistest.Start(t)
 	proxy := redistest.NewProxy(t, server.Addr())
-	s := serve(t, newClient(t, proxy.Addr()), middleware.WithFallback(memlock.New()), middleware.WithWait(10*time.Second), middleware.WithTTL(10*time.Second))
+	fallback := memlock.New()
+	s := serve(t, newClient(t, proxy.Addr()), middleware.WithFallback(fallback), middleware.WithWait(10*time.Second), middleware.WithTTL(10*time.Second))
 	started, finish := make(chan struct{}, 3), make(chan struct{})
 	t.Cleanup(func() { close(finish) })
 	s.work = func(key string) {
@@ -28,26 +29,22 @@ func TestFallbackSwitchWaitsForTheRunningHandler(t *testing.T) {
 	}
 	done := make(chan int, 3)
 	post := func() { go func() { done <- s.post(http.DefaultClient, "key").status }() }
+	waitsInFallback := func() bool {
+		page, err := fallback.Inspect(t.Context(), lock.Query{Prefix: "/key"})
+		return err == nil && len(page.Keys) == 1 && page.Keys[0].Waiters == 1
+	}
 
 	post()
 	<-started
-	wait := lock.Options{TTL: 10 * time.Second, Wait: 10 * time.Second}
-	_, err := s.locks.Acquire(t.Context(), "line", wait)
-	require.NoError(t, err)
 
 	proxy.Refuse(true)
 	proxy.CutAll()
 	require.Equal(t, http.StatusOK, s.post(http.DefaultClient, "another").status) // detects the outage
 
-	// Wait until the outage also fails waiting requests. After that, the first request's lease is
-	// not handed off.
-	_, err = s.locks.Acquire(t.Context(), "line", wait)
-	require.ErrorIs(t, err, lock.ErrUnavailable)
-
+	// Until the second request has left redislock's queue, it can inherit the first request's lease
+	// by a hand-off. Its handler would then not run on the fallback.
 	post()
-	for range 3 {
-		require.Equal(t, http.StatusOK, s.post(http.DefaultClient, "another").status)
-	}
+	require.Eventually(t, waitsInFallback, 10*time.Second, time.Millisecond, "second")
 	require.Empty(t, started, "the second handler started while the first was running")
 
 	finish <- struct{}{}
@@ -62,10 +59,8 @@ func TestFallbackSwitchWaitsForTheRunningHandler(t *testing.T) {
 	}, 10*time.Second, time.Millisecond)
 
 	post()
-	require.Eventually(t, func() bool { return len(server.Keys("reqlock:{/key}:lock")) == 1 }, 10*time.Second, time.Millisecond, "third")
-	for range 3 {
-		require.Equal(t, http.StatusOK, s.post(http.DefaultClient, "another").status)
-	}
+	require.Eventually(t, waitsInFallback, 10*time.Second, time.Millisecond, "third")
+	require.Len(t, server.Keys("reqlock:{/key}:lock"), 1)
 	require.Empty(t, started, "the third handler started while the second was running")
 
 	for range 2 {

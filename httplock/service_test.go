@@ -25,10 +25,9 @@ import (
 // A service is an HTTP server with a guarded handler. It records violations of mutual exclusion and
 // of fence order. The key is the path.
 type service struct {
-	t     testing.TB
-	locks *redislock.Locker
-	url   string
-	work  func(key string) // body of the handler; nil: a sleep of 2 ms
+	t    testing.TB
+	url  string
+	work func(key string) // body of the handler; nil: a sleep of 2 ms
 
 	mu          sync.Mutex
 	running     map[string]int    // number of running handlers by key
@@ -45,7 +44,7 @@ func serve(t testing.TB, client redis.UniversalClient, opts ...middleware.Option
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, locks.Close()) })
 
-	s := &service{t: t, locks: locks, running: make(map[string]int), fences: make(map[string]uint64)}
+	s := &service{t: t, running: make(map[string]int), fences: make(map[string]uint64)}
 	guard := httplock.New(locks, keyfuncs.Path, append([]middleware.Option{middleware.WithObserver(quiet), middleware.WithTTL(outageTTL)}, opts...)...)
 	paths := http.NewServeMux()
 	paths.Handle("/", guard(s))
