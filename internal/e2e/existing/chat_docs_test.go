@@ -131,7 +131,7 @@ func (s *chatService) answer(c *gin.Context) {
 		}
 		sendEvent(c.Writer, c.Request, "error", "The answer is incomplete.")
 		c.Writer.Flush()
-		panic(http.ErrAbortHandler)
+		panic(http.ErrAbortHandler) // fetch throws, so the answer cannot look complete
 	}
 	sendEvent(c.Writer, c.Request, "done", "")
 }
