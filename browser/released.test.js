@@ -197,3 +197,15 @@ test("a program for 0.19.0", async (t) => {
     assert.deepEqual([value, requests.length], [{ code: "busy" }, 1]);
   });
 });
+
+test("a program for 0.20.0", async (t) => {
+  await t.test("a toggle with a version sends each change as its own operation", async (t) => {
+    const toggle = (client) => {
+      const save = (on, version) => client.fetch(`${site}/settings`, { method: "POST", body: JSON.stringify({ on, version }) });
+      return Promise.all([save(true, 1), save(false, 2), save(true, 3)]);
+    };
+    const saved = () => after(second, json(200, {}));
+    const { requests } = await simulate(t, [saved(), saved(), saved()], toggle, {});
+    assert.equal(new Set(requests.map(({ key }) => key)).size, 3);
+  });
+});
