@@ -17,7 +17,8 @@ import (
 // share an address and would wait for each other, and one user can have several addresses.
 //
 // Never use the address as a preset's User or as a caller, because guests who share it can get each
-// other's responses. Give each new guest a random ID in a [Cookie] when you serve the page.
+// other's responses. Give each new guest a random ID in a [Cookie] when you serve the page. Each
+// private window gets a new cookie, so a quota for guests also needs a scope for the address.
 //
 // The trusted prefixes are the addresses of your own proxies:
 //

@@ -220,6 +220,26 @@ func guardSessions(locks lock.Locker, manager *scs.SessionManager, routes http.H
 	return guarded(manager.LoadAndSave(routes))
 }
 
+func withDownloads(manager *scs.SessionManager, token func(*http.Request) string,
+	guarded, authorize func(http.Handler) http.Handler, routes, download http.Handler,
+) http.Handler {
+	loadOnly := func(next http.Handler) http.Handler {
+		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			ctx, err := manager.Load(r.Context(), token(r))
+			if err != nil {
+				http.Error(w, "try again later", http.StatusServiceUnavailable)
+				return
+			}
+			w.Header().Add("Vary", "Cookie") // A cache must not give the response to another user.
+			next.ServeHTTP(w, r.WithContext(ctx))
+		})
+	}
+	mux := http.NewServeMux()
+	mux.Handle("GET /files/{name}", loadOnly(authorize(download)))
+	mux.Handle("/", guarded(manager.LoadAndSave(routes)))
+	return mux
+}
+
 func sessionIDKey(store sessions.Store) keyfuncs.Func {
 	sessionID := func(r *http.Request) (string, error) {
 		session, _ := store.New(r, "session") // Without a valid cookie, the ID is empty.
