@@ -23,8 +23,11 @@ import (
 //
 // Pass the key as the log shows it, even if it is shortened. operationID is also the result of
 // [OperationID]. locks must be the guard's Locker, because State waits up to a second for the key
-// to see whether the handler is still running. Any Recorder with the guard's store works; for a
-// preset, call [For] with the same Locker.
+// to see whether the handler is still running. A wrong key or operationID gives [records.Absent].
+//
+// The Recorder must have the guard's store. For a preset, call [For] with the preset's Store, or with
+// its Locker if Store is not set. Also pass the preset's Keep, because a repaired record gets the
+// lifetime of this Recorder, and a retry runs the handler again after the record has expired.
 //
 // A claim without a holder can count as running for five more seconds, because its result can
 // arrive late after an outage.
@@ -39,6 +42,11 @@ func (rec *Recorder) State(ctx context.Context, locks lock.Locker, key, operatio
 // Resolve stores the real result of an operation whose outcome is unknown, so that retries get
 // resp. For the other arguments, see [Recorder.State]. In any other state, Resolve changes nothing
 // and returns a [records.StateError]. After any other error, read the state again.
+//
+// Resolve stores only a response. If State returns [records.OutcomeUnknown], first make the changes
+// that the handler has missed, such as marking the order as paid. Otherwise the order can be paid
+// again. Resolve locks the key, so it fails inside a [lock.Do] for that key. For a complete repair, see
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/retries.md#repairs.
 func (rec *Recorder) Resolve(ctx context.Context, locks lock.Locker, key, operationID string, resp Response) error {
 	if err := resp.validate(int(rec.maxResponse.Bytes)); err != nil {
 		return wrap("Resolve", err)

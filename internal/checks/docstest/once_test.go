@@ -20,20 +20,9 @@ import (
 	"github.com/reqlock/reqlock/middleware/once"
 	"github.com/reqlock/reqlock/middleware/pglock"
 	"github.com/reqlock/reqlock/middleware/records"
-	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// This file holds the code of docs/reference/once.md, and the repair in docs/reference/retries.md.
-// It also holds the nightly job from the comment of package once.
-
-var _ = repairPayment
-
-func repairPayment(ctx context.Context, recorder *replay.Recorder, locks lock.Locker, key, operationID string, charged bool, receipt replay.Response) error {
-	if charged {
-		return recorder.Resolve(ctx, locks, key, operationID, receipt) // retries get this replay.Response
-	}
-	return recorder.AllowRetry(ctx, locks, key, operationID) // the next retry runs
-}
+// This file holds the code of docs/reference/once.md, and the nightly job from the comment of package once.
 
 func onceConsume(ctx context.Context, locks lock.Locker, messageID string, sendInvoice func(context.Context) (int, error)) error {
 	runner, err := once.New(locks, "invoices", 7*24*time.Hour)
