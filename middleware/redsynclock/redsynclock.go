@@ -11,7 +11,9 @@
 // [github.com/reqlock/reqlock] shows. Otherwise each deployment stops them halfway,
 // and leaves their keys locked for up to one TTL, 10 seconds by default.
 //
-// Redis must not evict keys, so set its maxmemory-policy to noeviction.
+// Redis must not evict keys, so set its maxmemory-policy to noeviction. With Redis's default
+// settings, a crash also loses the latest records, so their work can run again. See
+// https://github.com/reqlock/reqlock/blob/main/docs/operation/redis.md#server-settings.
 //
 // The presets and the For constructors of replay, resume and quota also use the
 // Locker as their store.
@@ -169,6 +171,9 @@ func init() { builtin.Mark[*Locker]() }
 // constructors such as replay.For store through this Locker. The default is "reqlock:". With
 // [WithPrefix] there is no default, because services that separate their locks must not share
 // their records by accident. The prefix must not be empty or contain a brace.
+//
+// If a running service changes this prefix, it starts without records and budgets. See
+// https://github.com/reqlock/reqlock/blob/main/docs/operation/upgrading.md#changing-your-own-set-up.
 func WithStorePrefix(prefix string) Option {
 	err := base.ErrorIf(prefix == "" || strings.ContainsAny(prefix, "{}"), "redsynclock: WithStorePrefix(%q): the prefix must not be empty or contain a brace", prefix)
 	return base.Option(err, func(c *config) { c.storePrefix = prefix })
@@ -247,6 +252,9 @@ func newConfig(opts []Option) (config, error) {
 // WithPrefix sets the start of all Redis key names. The default is
 // "reqlock:mutex:". With "", the key itself is the name of the mutex. The prefix
 // must not contain a brace; put a Cluster hash tag into the key instead.
+//
+// If a running service changes its prefix, old and new processes do not exclude each other. See
+// https://github.com/reqlock/reqlock/blob/main/docs/operation/upgrading.md#changing-your-own-set-up.
 func WithPrefix(prefix string) Option {
 	err := base.ErrorIf(strings.ContainsAny(prefix, "{}"), "redsynclock: WithPrefix(%q): the prefix must not contain a brace; put a hash tag into the key", prefix)
 	return base.Option(err, func(c *config) { c.prefix = prefix })
