@@ -2,6 +2,7 @@ package redsynclock_test
 
 import (
 	"context"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -57,10 +58,20 @@ func TestSingleRedisGrantsNoLockWithoutAccessToTheFence(t *testing.T) {
 	assert.ErrorContains(t, err, "NOPERM")
 }
 
+// documentedUser returns the manual's line of redis.conf for a user that only takes locks.
+func documentedUser(t *testing.T) string {
+	page, err := os.ReadFile("../../docs/operation/redis.md")
+	require.NoError(t, err)
+	_, rest, found := strings.Cut(string(page), "`redsynclock` needs only:\n\n```text\n")
+	require.True(t, found)
+	line, _, _ := strings.Cut(rest, "\n")
+	return line
+}
+
 func TestOwnRedisKeysExpireAndBlockNoMutex(t *testing.T) {
 	t.Parallel()
-	srv := redistest.Start(t, "user app on >secret ~reqlock:* +ping +set +get +del +pexpire +pttl +time +eval +evalsha")
-	client := redis.NewClient(&redis.Options{Addr: srv.Addr(), Username: "app", Password: "secret"})
+	srv := redistest.Start(t, documentedUser(t))
+	client := redis.NewClient(&redis.Options{Addr: srv.Addr(), Username: "reqlock", Password: "secret"})
 	defer client.Close()
 	var events guardtest.Events
 	clients := []redis.UniversalClient{client}

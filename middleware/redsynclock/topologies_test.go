@@ -137,8 +137,8 @@ func TestClusterWithHooksWarnsAboutEviction(t *testing.T) {
 
 func TestClusterWithHooksNeedsOnlyTheDocumentedCommands(t *testing.T) {
 	t.Parallel()
-	cluster := redistest.StartCluster(t, "user app on >secret ~reqlock:* +ping +set +get +del +pexpire +pttl +time +eval +evalsha +cluster|slots +asking")
-	client := redis.NewClusterClient(&redis.ClusterOptions{Addrs: cluster.Addrs(), Username: "app", Password: "secret"})
+	cluster := redistest.StartCluster(t, documentedUser(t))
+	client := redis.NewClusterClient(&redis.ClusterOptions{Addrs: cluster.Addrs(), Username: "reqlock", Password: "secret"})
 	t.Cleanup(func() { _ = client.Close() })
 	client.AddHook(new(pipelineCounter))
 	require.NoError(t, lockOnce(t, open(t, []redis.UniversalClient{client}), "key"))

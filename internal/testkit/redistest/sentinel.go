@@ -13,14 +13,16 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// masterName is the name of the master in the sentinels' configuration.
-const masterName = "mymaster"
+// masterName is the name of the master in the sentinels' configuration. It differs from the name
+// in the manual, so that a test notices if a sample works only with that name.
+const masterName = "main"
 
 // A Sentinel is one master with two replicas, monitored by three sentinels with a quorum of two.
 // Name, Addrs, Servers and Client may be called from any goroutine. The other methods must be
 // called from the test's goroutine, like those of [Server].
 type Sentinel struct {
 	t         testing.TB
+	passwords Passwords
 	servers   []*Server
 	sentinels []*Server
 }
@@ -38,15 +40,23 @@ type Sentinel struct {
 // discard the data that the master has lost.
 func StartSentinel(t testing.TB, config ...string) *Sentinel {
 	t.Helper()
-	s := &Sentinel{t: t, servers: start(t, 3, standalone, slices.Concat(replicated, config))}
-	s.replicate()
+	return StartSentinelWithPasswords(t, Passwords{}, config...)
+}
 
-	s.sentinels = start(t, 3, sentinel, []string{
-		fmt.Sprintf("sentinel monitor %s 127.0.0.1 %d 2", masterName, s.servers[0].port),
-		"sentinel down-after-milliseconds " + masterName + " 1000",
-		"sentinel failover-timeout " + masterName + " 3000",
-		"sentinel parallel-syncs " + masterName + " 2",
-	})
+// Passwords holds the passwords of the default user. An empty string means no password.
+type Passwords struct{ Servers, Sentinels string }
+
+// StartSentinelWithPasswords is like [StartSentinel], but the processes require passwords. The
+// clients of [Sentinel.Client] and [Server.Client] send them.
+func StartSentinelWithPasswords(t testing.TB, passwords Passwords, config ...string) *Sentinel {
+	t.Helper()
+	config = slices.Concat(replicated, config)
+	if passwords.Servers != "" {
+		config = append(config, "requirepass "+passwords.Servers, "masterauth "+passwords.Servers)
+	}
+	s := &Sentinel{t: t, passwords: passwords, servers: start(t, 3, standalone, config)}
+	s.replicate()
+	s.sentinels = start(t, 3, sentinel, s.sentinelConfig())
 
 	// Sentinels discover each other through published messages. The first PING must be sent long
 	// before down-after passes, or every new connection briefly appears to be down. However, a
@@ -56,6 +66,22 @@ func StartSentinel(t testing.TB, config ...string) *Sentinel {
 	eventually(t, "sentinels", s.complete)
 	s.tune("publish-period", 500, "info-period", 1000, "tilt-period", 2000)
 	return s
+}
+
+func (s *Sentinel) sentinelConfig() []string {
+	config := []string{
+		fmt.Sprintf("sentinel monitor %s 127.0.0.1 %d 2", masterName, s.servers[0].port),
+		"sentinel down-after-milliseconds " + masterName + " 1000",
+		"sentinel failover-timeout " + masterName + " 3000",
+		"sentinel parallel-syncs " + masterName + " 2",
+	}
+	if s.passwords.Servers != "" {
+		config = append(config, "sentinel auth-pass "+masterName+" "+s.passwords.Servers)
+	}
+	if s.passwords.Sentinels != "" {
+		config = append(config, "requirepass "+s.passwords.Sentinels)
+	}
+	return config
 }
 
 // replicate makes the other servers replicas of the first, and saves that in their configuration.
@@ -222,7 +248,12 @@ func settled(sentinel *Server) error {
 // Client returns a client that follows the master. It is closed when the test
 // ends.
 func (s *Sentinel) Client(opts ...func(*redis.FailoverOptions)) *redis.Client {
-	o := &redis.FailoverOptions{MasterName: masterName, SentinelAddrs: s.Addrs()}
+	o := &redis.FailoverOptions{
+		MasterName:       masterName,
+		SentinelAddrs:    s.Addrs(),
+		Password:         s.passwords.Servers,
+		SentinelPassword: s.passwords.Sentinels,
+	}
 	for _, opt := range opts {
 		opt(o)
 	}

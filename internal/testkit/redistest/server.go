@@ -104,12 +104,23 @@ func (s *Server) await(config []string) {
 	// Keep the handshake minimal, because it appears in Monitor and Commands.
 	s.client = redis.NewClient(&redis.Options{
 		Addr:                     s.Addr(),
+		Password:                 passwordIn(config),
 		ContextTimeoutEnabled:    true,
 		DisableIdentity:          true,
 		MaintNotificationsConfig: &maintnotifications.Config{Mode: maintnotifications.ModeDisabled},
 	})
 	s.t.Cleanup(func() { _ = s.client.Close() })
 	s.ping()
+}
+
+// passwordIn returns the argument of requirepass in config, or "" if there is none.
+func passwordIn(config []string) string {
+	for _, line := range config {
+		if password, found := strings.CutPrefix(line, "requirepass "); found {
+			return strings.Trim(password, `"`)
+		}
+	}
+	return ""
 }
 
 // Addr returns the host:port of the server. Restart keeps the address.
