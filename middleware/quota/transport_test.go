@@ -400,3 +400,51 @@ func TestTransportDoesNotCopyALargeRequest(t *testing.T) {
 	assert.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(2<<20))
 	assert.Equal(t, 87, used(t, b, userAccount, plenty))
 }
+
+// A job defers Cancel, so Cancel must not refund a job that has called the model.
+func TestRequestLimitAloneCountsJobsThatCallTheModel(t *testing.T) {
+	failing := func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusInternalServerError) }
+	for name, model := range map[string]http.HandlerFunc{"answer": streams(hi + stop + used9 + done), "error": failing} {
+		t.Run(name, func(t *testing.T) {
+			eachLocker(t, func(t *testing.T, locks lock.Locker) {
+				p := newProvider(t, model)
+				requests := quota.Requests(3, month)
+				b := transportBudget(t, locks, requests)
+				runJob := func(work func(context.Context)) error {
+					job, err := b.ReserveJob(t.Context(), quota.Job{Limits: map[quota.Account][]quota.Limit{userAccount: {requests}}})
+					if err != nil {
+						return err
+					}
+					work(quota.NewContext(t.Context(), job))
+					return job.Cancel(t.Context())
+				}
+				callModel := func(ctx context.Context) { p.call(ctx, streamRequest) }
+				listModels := func(ctx context.Context) { p.call(ctx, "", path("/v1/models"), withoutBody) }
+
+				require.NoError(t, runJob(listModels))
+				assert.Zero(t, used(t, b, userAccount, requests), "a job without a model call is refunded")
+
+				for range 3 {
+					require.NoError(t, runJob(callModel))
+				}
+				assert.ErrorIs(t, runJob(callModel), quota.ErrExceeded)
+				assert.EqualValues(t, 1+3, p.calls.Load())
+			})
+		})
+	}
+}
+
+func TestCancelInAHandlerRefundsTheRequestAfterAnUnchargedCall(t *testing.T) {
+	p := newProvider(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusInternalServerError) })
+	requests := quota.Requests(3, month)
+	b := transportBudget(t, memlock.New(), requests)
+	s := serve(t, setup{budget: b, handler: func(w http.ResponseWriter, r *http.Request) {
+		failed := p.call(r.Context(), streamRequest)
+		reservation, _ := quota.From(r.Context())
+		assert.NoError(t, reservation.Cancel(r.Context()))
+		w.WriteHeader(failed.StatusCode)
+	}})
+
+	require.Equal(t, http.StatusInternalServerError, s.get(body("hello")).StatusCode)
+	assert.Zero(t, used(t, b, userAccount, requests))
+}
