@@ -320,6 +320,14 @@ func (w *stoppableWriter) WriteString(s string) (int, error) {
 	return n, err
 }
 
+func (w *stoppableWriter) Hijack() (net.Conn, *bufio.ReadWriter, error) {
+	conn, rw, err := w.ResponseWriter.Hijack()
+	if err == nil {
+		respwriter.NoteHijack(w.ctx)
+	}
+	return conn, rw, err
+}
+
 // CloseNotify returns a channel that receives a value when the handlers' context is cancelled or
 // the client disconnects.
 func (w *stoppableWriter) CloseNotify() <-chan bool {

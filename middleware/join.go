@@ -22,6 +22,7 @@ import (
 // [Fingerprint] and [WithCaller] define which requests are equal. The guard reads the
 // body to compare requests; see [WithMaxBody]. Requests with a Range, If-* or Upgrade
 // header never share a response. An offer of h2c or TLS/1.2 does not count as an Upgrade.
+// The guard cannot protect the messages of a WebSocket, and warns if the handler accepts one.
 //
 // [WithWait] limits only the wait for the key. A follower waits as long as the
 // leader's handler runs, and then waits for the key if the response is private. The
