@@ -15,7 +15,7 @@
 //
 // The middleware works on a route, on a group, and with router.NoRoute, NoMethod and Use. A
 // request that matches no route bypasses a guard from router.Use, which warns if a handler serves
-// it. Package [middleware] has the options, and [Routers] explains the order of middleware.
+// it. Package [middleware] has the options, and the manual has the [order of middleware].
 //
 // # Keys
 //
@@ -50,5 +50,5 @@
 // Values from c.Set do not make requests different. A user who is stored only there MUST be
 // part of the key, of [middleware.WithCaller] or of [middleware.WithFingerprint].
 //
-// [Routers]: https://github.com/reqlock/reqlock/blob/main/docs/reference/routers.md
+// [order of middleware]: https://github.com/reqlock/reqlock/blob/main/docs/reference/middleware.md
 package ginlock

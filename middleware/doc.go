@@ -47,7 +47,7 @@
 //   - Nested guards with different keys MUST have the same order on every route.
 //
 // For the order of other middleware, see
-// https://github.com/reqlock/reqlock/blob/main/docs/reference/routers.md.
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/middleware.md.
 //
 // # Stages of a request
 //

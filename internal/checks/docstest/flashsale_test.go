@@ -26,7 +26,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// This file holds and runs the flash sale of docs/guides/locking.md.
+// This file holds and runs the flash sale of docs/guides/cart.md.
 
 func flashSale(locks lock.Locker, buy http.HandlerFunc) http.Handler {
 	mux := http.NewServeMux()

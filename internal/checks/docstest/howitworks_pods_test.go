@@ -25,7 +25,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// This file has the pods on which the tests of docs/how-it-works.md run.
+// This file has the pods on which the tests of docs/how-it-works.md and docs/reference/presets.md run.
 
 // newComparedGuard returns the guard of a column of the page's table. The path is its resource.
 func newComparedGuard(column string, locks lock.Locker) (*middleware.Guard, error) {

@@ -41,7 +41,7 @@ var rowChecks = map[string]func(t *testing.T, s comparedService, cell string){
 }
 
 func TestComparisonOfGuardsIsTrue(t *testing.T) {
-	header, rows := firstTable(t, read(t, "../../../docs/how-it-works.md"))
+	header, rows := firstTable(t, read(t, "../../../docs/reference/presets.md"))
 	require.Len(t, rows, len(rowChecks))
 
 	for _, row := range rows {

@@ -16,7 +16,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// This file runs the advice to load a row with FOR UPDATE, from docs/guides/locking.md.
+// This file runs the advice to load a row with FOR UPDATE, from docs/guides/database.md.
 
 func TestNextHolderKeepsTheChangeOfALateCommit(t *testing.T) {
 	db := databaseWithRow(t, "orders", "status text DEFAULT 'new', fence bigint NOT NULL DEFAULT 0")

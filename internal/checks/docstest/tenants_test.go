@@ -20,7 +20,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// newTenantService uses the tenant sample of docs/guides/locking.md in the guards of the other
+// newTenantService uses the tenant sample of docs/guides/keys.md in the guards of the other
 // guides. Every request is from tenantUser. Each handler responds with the name of its tenant, or with its key.
 func newTenantService(t *testing.T) http.Handler {
 	tenant := ginlock.Value("tenantID") // checked and set by your authentication

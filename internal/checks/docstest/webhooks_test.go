@@ -23,7 +23,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/preset"
 )
 
-// This file runs the section "Webhooks" of docs/guides/payments.md.
+// This file runs docs/guides/webhooks.md.
 
 func loadOrder(ctx context.Context, tx pgx.Tx, order string) (paid bool, cents int64, err error) {
 	err = tx.QueryRow(ctx, "SELECT paid, cents FROM orders WHERE id = $1 FOR UPDATE", order).Scan(&paid, &cents)

@@ -118,7 +118,7 @@ func (s *simulation) checkEventRuns() {
 }
 
 // excuseForEvent returns the documented reason for which an event may run again, or "". The reasons are
-// from the comment of preset.Webhook, from docs/reference/retries.md, and from "Whole responses" in
+// from the comment of preset.Webhook, from docs/guides/webhooks.md, and from "Whole responses" in
 // docs/reference/guard.md. A disconnect is no excuse, because the handler continues.
 func (s *simulation) excuseForEvent(earlier, later *run) string {
 	if earlier.diedBeforeRecord() && !earlier.visit.pod.aliveAt(later.started) {

@@ -26,7 +26,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// This file runs the section "A double click" of docs/guides/locking.md.
+// This file runs the section "A lock and a check" of docs/guides/double-clicks.md.
 
 // paymentRoutes are the guide's route, and the same route without its remedy.
 var paymentRoutes = []struct {

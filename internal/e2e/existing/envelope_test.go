@@ -24,7 +24,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// This file runs the section "Errors with the status 200" of docs/guides/migration.md.
+// This file runs the section "Errors with the status 200" of docs/guides/double-clicks.md.
 
 var (
 	asAnn                 = sitetest.Set("X-User", "ann")

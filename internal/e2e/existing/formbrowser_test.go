@@ -21,7 +21,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
-// This file runs the section "An HTML form" of docs/guides/migration.md in Chromium.
+// This file runs the section "An HTML form" of docs/guides/double-clicks.md in Chromium.
 
 func TestFormInChromiumOrdersOnceOnADoubleClick(t *testing.T) {
 	site := openForm(t)

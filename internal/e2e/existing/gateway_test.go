@@ -19,7 +19,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
-// This file runs the gateway of docs/guides/migration.md.
+// This file runs the gateway of docs/guides/gateway.md.
 
 // startGateway starts a gateway whose budget covers two calls to the provider.
 func startGateway(t *testing.T, provider http.HandlerFunc) *httptest.Server {

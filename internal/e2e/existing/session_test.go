@@ -22,7 +22,7 @@ import (
 )
 
 // A session that is loaded before the guard is stale after the wait. The first case of each library
-// shows the hazard, and the second case shows the remedy in docs/reference/routers.md.
+// shows the hazard, and the second case shows the remedy in docs/reference/middleware.md.
 func TestEditThatWaitsBehindALogout(t *testing.T) {
 	for _, tc := range []struct {
 		name       string

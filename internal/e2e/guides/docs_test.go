@@ -21,7 +21,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
-// This file has the prompt cache of docs/guides/chat.md, and the sample in the comment of quota.Transport.
+// This file has the prompt cache of docs/guides/prompt-cache.md, and the sample in the comment of quota.Transport.
 
 type assistant struct {
 	client openai.Client

@@ -13,7 +13,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// newGuard has the webhook code of docs/reference/retries.md.
+// newGuard has the webhook code of docs/guides/webhooks.md.
 func newGuard(locks lock.Locker, verifier *standardwebhooks.Webhook) (*middleware.Guard, error) {
 	guard, err := preset.Webhook(locks, preset.WebhookConfig{
 		Source:  "billing",
@@ -23,7 +23,7 @@ func newGuard(locks lock.Locker, verifier *standardwebhooks.Webhook) (*middlewar
 	return guard, err
 }
 
-// newAlipayRecorder has the code of docs/guides/payments.md.
+// newAlipayRecorder has the code of docs/guides/webhooks.md.
 func newAlipayRecorder(locks lock.Locker) (*replay.Recorder, error) {
 	recorder, err := replay.For(locks, 7*24*time.Hour,
 		replay.WithStorable(func(r replay.Response) bool { return string(r.Body) == "success" }))

@@ -41,7 +41,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/preset"
 )
 
-// A sender is a row of the table in docs/guides/payments.md.
+// A sender is a row of the table in docs/guides/webhooks.md.
 type sender struct {
 	name    string
 	eventID keyfuncs.Func
@@ -266,7 +266,7 @@ func TestHandlerOnTheFallbackOutlivesItsSender(t *testing.T) {
 }
 
 func TestGuideHasTheTestedSenders(t *testing.T) {
-	guide, err := os.ReadFile("../../../docs/guides/payments.md")
+	guide, err := os.ReadFile("../../../docs/guides/webhooks.md")
 	require.NoError(t, err)
 	source, err := os.ReadFile("senders_test.go")
 	require.NoError(t, err)

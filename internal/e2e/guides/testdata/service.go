@@ -32,7 +32,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// sample: guides/locking.md type shop struct
+// sample: guides/double-clicks.md type shop struct
 
 // sample: operation/deployment.md func serveUntilSignal
 
@@ -52,7 +52,7 @@ func run() error {
 
 	var background sync.WaitGroup
 	mux := http.NewServeMux()
-	// sample: guides/locking.md http.HandlerFunc(s.pay)
+	// sample: guides/double-clicks.md http.HandlerFunc(s.pay)
 	// sample: operation/inspector.md inspect.New
 	mux.Handle("/gin/", http.StripPrefix("/gin", s.ginRoutes(locks, key)))
 	mux.Handle("POST /exports/{user}", s.startExport(locks, &background))
@@ -91,7 +91,7 @@ func (s *shop) ginRoutes(locks lock.Locker, key keyfuncs.Func) http.Handler {
 
 	router := gin.New()
 	router.Use(gin.Logger(), gin.Recovery(), ginlock.QuietAborts())
-	// sample: guides/locking.md router.Use(transaction)
+	// sample: guides/double-clicks.md router.Use(transaction)
 	return router
 }
 
