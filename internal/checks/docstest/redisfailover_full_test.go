@@ -4,6 +4,7 @@ package docstest_test
 
 import (
 	"context"
+	"fmt"
 	"net"
 	"os"
 	"os/exec"
@@ -47,10 +48,11 @@ func TestRefusedFailoverScriptKeepsTheMaster(t *testing.T) {
 		prepare func(f *plannedFailover)
 		output  string
 	}{
-		"the master refuses the pause": {func(f *plannedFailover) { f.forbid(f.old, "client") }, "NOPERM"},
-		"the name is unknown":          {func(f *plannedFailover) { f.name = "other" }, "No such master"},
-		"Sentinel has no candidate":    {func(f *plannedFailover) { f.exclude(f.topology.Replicas()...) }, "NOGOODSLAVE"},
-		"a replica is behind":          {(*plannedFailover).stallAReplica, "a replica is behind"},
+		"the master refuses the pause":                 {func(f *plannedFailover) { f.forbid(f.old, "client") }, "NOPERM"},
+		"the name is unknown":                          {func(f *plannedFailover) { f.name = "other" }, "No such master"},
+		"Sentinel has no candidate":                    {func(f *plannedFailover) { f.exclude(f.topology.Replicas()...) }, "NOGOODSLAVE"},
+		"a replica is behind":                          {(*plannedFailover).stallAReplica, "a replica is behind"},
+		"a replica falls behind just before the pause": {(*plannedFailover).stallAReplicaAtThePause, "a replica is behind"},
 		"Sentinel abandons the promotion": {func(f *plannedFailover) {
 			setOnSentinels(f.t, f.topology, "failover-timeout", time.Second)
 			f.blockPromotion()
@@ -225,6 +227,22 @@ func (f *plannedFailover) stallAReplica() {
 	replica := f.topology.Replicas()[0]
 	require.NoError(f.t, replica.Client().Do(f.t.Context(), "client", "pause", redisPatience.Milliseconds(), "write").Err())
 	f.awaitPayments()
+}
+
+// lastWrite wraps redis-cli. Before a pause, it stalls one replica and writes to the master. Its
+// arguments are the addresses of those two servers.
+const lastWrite = `
+redis-cli() {
+  if [[ $* == *" PAUSE "* ]]; then
+    command redis-cli -u redis://%s CLIENT PAUSE 60000 WRITE
+    command redis-cli -u redis://%s SET last write
+  fi
+  command redis-cli "$@"
+}
+`
+
+func (f *plannedFailover) stallAReplicaAtThePause() {
+	f.script = fmt.Sprintf(lastWrite, f.topology.Replicas()[0].Addr(), f.old.Addr()) + f.script
 }
 
 // assertOnlyWritableMaster checks that master accepts a write long before a pause would end, and
