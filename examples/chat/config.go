@@ -17,6 +17,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
+// A config holds the settings from the environment. If Redis's certificate is from a private
+// authority, SSL_CERT_FILE can name that authority's PEM file on Linux.
 type config struct {
 	addr      string
 	redisAddr string // host:port, or a URL that can contain a password

@@ -15,6 +15,14 @@ import (
 
 // This file holds the code of docs/guides/gateway.md.
 
+func gatewayBudget(locks lock.Locker, user keyfuncs.Func, monthlyTokens int64) (*quota.Budget, error) {
+	limits := func(*http.Request) []quota.Limit {
+		return []quota.Limit{quota.Tokens(monthlyTokens, quota.PerMonth(nil))} // calendar month in UTC
+	}
+	budget, err := quota.For(locks, []quota.Scope{{Name: "user", Subject: user, Limits: limits}})
+	return budget, err
+}
+
 func addGateway(mux *http.ServeMux, upstream *url.URL, providerKey string, authenticate func(http.Handler) http.Handler, user keyfuncs.Func, budget *quota.Budget) {
 	proxy := &httputil.ReverseProxy{
 		Rewrite: func(r *httputil.ProxyRequest) {

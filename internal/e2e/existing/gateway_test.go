@@ -16,7 +16,6 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
-	"github.com/reqlock/reqlock/middleware/quota"
 )
 
 // This file runs the gateway of docs/guides/gateway.md.
@@ -25,10 +24,7 @@ import (
 func startGateway(t *testing.T, provider http.HandlerFunc) *httptest.Server {
 	upstream, err := url.Parse(sitetest.Serve(t, provider, false).URL)
 	require.NoError(t, err)
-	limits := func(*http.Request) []quota.Limit {
-		return []quota.Limit{quota.Tokens(2*fakemodel.Chat.Tokens, quota.PerMonth(nil))}
-	}
-	budget, err := quota.For(sitetest.OpenLocks(t, redistest.Start(t)), []quota.Scope{{Name: "user", Subject: user, Limits: limits}})
+	budget, err := gatewayBudget(sitetest.OpenLocks(t, redistest.Start(t)), user, 2*fakemodel.Chat.Tokens)
 	require.NoError(t, err)
 
 	authenticate := func(next http.Handler) http.Handler { return next }
