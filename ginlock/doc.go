@@ -50,5 +50,24 @@
 // Values from c.Set do not make requests different. A user who is stored only there MUST be
 // part of the key, of [middleware.WithCaller] or of [middleware.WithFingerprint].
 //
+// # Rare cases
+//
+// Some outer middleware holds the first bytes of a response in a buffer, and gin's writer then
+// reports no body. A guard that only locks cannot see that a stopped handler has written a part of
+// its response, and does not abort it. With [middleware.WithDetach] or [middleware.WithMaxHold], the
+// guard counts the bytes itself.
+//
+// If a handler calls c.Error and also writes a body, the guard sends the header when it returns, so
+// that error middleware adds no second body. Headers that buffering middleware adds afterwards are
+// lost. A guard with WithDetach does not send the header early.
+//
+// If a handler forwards its request with [gin.Engine.HandleContext], the response is shared and
+// replayed if the target route also has a guard. On gin 1.10, call c.Abort afterwards, because gin
+// otherwise runs handlers again.
+//
+// If [gin.WrapH] mounts a second gin router, put a webhook's guard on the route of that inner router.
+// The inner router sends 200 when a cancelled handler sets no status, so a guard on the outer router
+// would record a success.
+//
 // [order of middleware]: https://github.com/reqlock/reqlock/blob/main/docs/reference/middleware.md
 package ginlock

@@ -30,12 +30,18 @@ import (
 //
 // A crash, a lost lease, an interrupt and [WithMaxHold] can still stop a handler between two steps.
 // So can an outer timeout while the client is connected. A payment therefore also needs a
-// transaction, or the provider's idempotency key. After an outer timeout, the context's Err is
-// [context.Canceled], and [context.Cause] returns the timeout.
+// transaction, or the provider's idempotency key.
 //
-// If [WithReplay], WithResume or an inner guard has its own limit, the longest limit applies. Inside
-// a preset other than DoubleClick, the preset's limit applies. If outer middleware cancels the
-// request's context without a cause, or a write to the client fails, that counts as a disconnect.
+// With this option or a preset, the context's Deadline does not show an outer timeout. After such a
+// timeout, the context's Err is [context.Canceled], and [context.Cause] returns the timeout.
+//
+// If [WithReplay], WithResume or an inner guard has its own limit, the longest limit applies. It
+// starts at the disconnect, even if followers of an inner guard still read the response. Inside
+// a preset other than DoubleClick, the preset's limit applies. The manual has a table of these cases:
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/presets.md#which-withdetach-applies.
+//
+// If outer middleware cancels the request's context without a cause, or a write to the client fails,
+// that counts as a disconnect.
 func WithDetach(limit time.Duration) Option {
 	return base.Option(checkDuration("WithDetach", limit), func(c *config) { c.detach = limit })
 }

@@ -75,12 +75,24 @@
 // A rejected request gets a [Denial], and so does a request whose handler was stopped
 // before it wrote anything. If a stopped handler has written part of a response, the
 // guard aborts the response so that the client sees an error. On HTTP/1, a denial normally replaces
-// a response of which no byte has left the server, so that browsers do not repeat the request.
+// a response of which no byte has left the server, so that browsers do not repeat the request. The
+// guard writes that denial directly to the connection, with X-Should-Retry: false and the headers of
+// CORS. Outer middleware still logs the handler's status, and can find the context cancelled.
 //
-// A stopped handler's response is not aborted if it has reached its Content-Length, has no body, or
-// was hijacked. The guard also delivers a complete JSON object or array that the handler began after
-// the cancellation, with a 2xx status and without a flush, unless the cause was a Stop or an
-// interrupt. A panic with [http.ErrAbortHandler] aborts even a whole response.
+// # Whole responses
+//
+// A handler can finish its work just as it is stopped. The guard delivers, shares and records its
+// response if that is whole. A response is whole if it has reached its Content-Length, has no body by
+// definition, or was hijacked. Any other response must meet all these conditions:
+//
+//   - The handler began it after the cancellation, with a 2xx status, and never flushed. A response
+//     that began earlier may have been cut off.
+//   - It is one complete JSON object or array, with a JSON content type. A webhook can have any body.
+//     Its empty 200 counts only with ginlock, because that response can be a router's default.
+//   - The cause was not a Stop or an interrupt, after which handlers often return a part of their work.
+//
+// If the request has an Idempotency-Key or an event ID, the guard can abort a stopped handler's empty
+// 200 instead of sending a denial. A panic with [http.ErrAbortHandler] aborts even a whole response.
 //
 // # Nested guards
 //
@@ -89,6 +101,10 @@
 // only if no outer guard with that key has WithReplay. Its limits on time, quota and slots
 // apply. Middleware between the guards must pass on the request's context. An inner guard
 // with another key records the response of its own handler.
+//
+// Do not put a guard with [WithJoin] outside a webhook's guard. If the handler is aborted, and
+// middleware flushes the response or hides the connection, a duplicate delivery that shares the
+// response can get a success. The sender would then not deliver the event again.
 //
 // If a handler calls its own service over HTTP with the same key, that call waits for
 // the handler and gets 429. Call the function directly, use another key, or use
@@ -110,8 +126,12 @@
 // # Limits
 //
 // The guard cannot force a handler to stop. A handler that ignores its context keeps the key
-// until it returns. On an HTTP/1.0 connection that cannot be hijacked, a response without a
-// Content-Length looks complete if it is aborted after it has begun.
+// until it returns. If a stopped handler is blocked on its client, its read of the body fails after
+// 250 ms. Its write fails too if the guard has [WithMaxHold] or [WithInterrupt]. After a hijack, the
+// handler must close the connection itself.
+//
+// On an HTTP/1.0 connection that cannot be hijacked, a response without a Content-Length looks
+// complete if it is aborted after it has begun.
 //
 // A lease can be lost while the handler runs. To reject the writes of such a handler, either
 // check the fence in your database (see package lock), or use pglock and call replay.Save in

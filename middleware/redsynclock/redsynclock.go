@@ -32,6 +32,31 @@
 //
 // For the set-up, costs and limits, see
 // https://github.com/reqlock/reqlock/blob/main/docs/reference/lockers.md.
+//
+// # Order between processes
+//
+// The oldest waiting caller reserves the key when it polls. The order therefore
+// depends on the clocks of the processes, and on holders that keep the key for
+// longer than the pause between two polls. Callers with different waits do not
+// keep their order between processes.
+//
+// A reserved key stays idle until its process polls again, so a hot key gives
+// up the order. A key becomes hot if more than four callers queue in one
+// process, or if about ten callers in quick succession have had to wait there.
+// The order returns within ten quiet seconds.
+//
+// # Rare cases
+//
+//   - If two interrupting callers wait for one key, the clocks of their processes
+//     decide which is newer. The older caller notices the newer one only when it
+//     polls. If the newer one finishes between two polls, the older one still runs.
+//   - If the network delivers an acquire very late, the key can stay locked for one
+//     TTL. After a lost reply, a successful release can report [lock.ErrExpired].
+//   - A retry whose first attempt has run for longer than the TTL normally gets
+//     in_progress immediately. On a quorum, behind your own Locker, or if the key
+//     contains "}", the guard cannot identify the holder. The retry then first
+//     waits for the key.
+//   - Hooks that you add with a Cluster client's AddHook do not reach the stores.
 package redsynclock
 
 import (
