@@ -46,7 +46,7 @@ func startBackend(t *testing.T, answerTime time.Duration) {
 }
 
 // serveModel answers its first call, "tea?", with "1: " and "tea". After "cut?", it omits the second part.
-// "costly?" uses up the daily budget, "huge?" gets more than 1 MiB, and "hang?" never ends.
+// "costly?" exceeds the daily budget, "huge?" gets more than 1 MiB, and "hang?" never ends.
 func (b *backend) serveModel(w http.ResponseWriter, r *http.Request) {
 	var call struct{ Messages [1]struct{ Content string } }
 	body, _ := io.ReadAll(r.Body)
@@ -74,7 +74,7 @@ func (b *backend) serveModel(w http.ResponseWriter, r *http.Request) {
 		<-r.Context().Done()
 		return
 	case "costly?":
-		tokens = 200_000
+		tokens = 250_000
 	case "huge?":
 		fmt.Fprint(w, strings.Repeat(chunk+`[{"delta":{"content":"`+strings.Repeat("a", 32<<10)+`"}}]}`+"\n\n", 32))
 	}
@@ -100,6 +100,9 @@ func askModel(ctx context.Context, history []string, send func(string)) (text st
 		return "", err
 	}
 	defer response.Body.Close()
+	if response.StatusCode == http.StatusTooManyRequests {
+		return "", quota.ErrExceeded
+	}
 
 	err = fmt.Errorf("%s without a finish reason", response.Status)
 	for lines := bufio.NewScanner(response.Body); lines.Scan(); {

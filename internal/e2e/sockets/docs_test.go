@@ -131,6 +131,8 @@ func converse(ctx context.Context, m message, send func(reply)) reply {
 		return reply{Kind: "done", Text: text}
 	case errors.Is(context.Cause(ctx), lock.ErrInterrupted):
 		return reply{Kind: "stopped", Text: text}
+	case errors.Is(err, quota.ErrExceeded):
+		return reply{Kind: "limit", Text: text}
 	}
 	log.Printf("incomplete answer: %q", err)
 	return reply{Kind: "failed", Text: text}
@@ -189,7 +191,7 @@ func (s *messageService) serveSocket(w http.ResponseWriter, r *http.Request, use
 			continue
 		}
 
-		send := func(r reply) { out.write(m.ID, r) }
+		send := func(next reply) { out.write(m.ID, next) }
 		select {
 		case active <- struct{}{}:
 			go func() {
