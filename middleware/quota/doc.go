@@ -26,6 +26,27 @@
 // [Cost] and [WithPrices] limit money. [Budget.Balance], [Budget.Adjust] and [Budget.Reset] show
 // and correct an account.
 //
+// # Charges without the transport
+//
+// Without [WithTransport], the guard reads the response to the client, and the first of these rules
+// that matches sets the charge. Calls from [Reservation.Add] are charged in addition.
+//
+//  1. If the handler has called [Reservation.Settle] or [Reservation.Cancel], the charge is the
+//     argument of Settle, or 0.
+//  2. A request is free if it only counts tokens, polls a provider's long-running operation, or
+//     fetches or cancels a stored answer, as GET /v1/responses/{id} does.
+//  3. If the handler has called Add, its response is free if it has the handler's own format, or
+//     if it is a model's response that ends normally without usage.
+//  4. A call with "background" that still runs at the provider costs the reservation, or its output
+//     if that is more.
+//  5. A model's response with its final usage costs that usage.
+//  6. A model's response that is incomplete or has no usage costs the prompt and the output so far.
+//     So does a stream of the handler's own events.
+//  7. The prompt alone is charged if the handler panicked or was cancelled, or if a model's response
+//     is only an error with the status 200.
+//  8. A response is free if its status is 400 or higher, or if a gin handler only set an error.
+//  9. Any other response costs the reservation.
+//
 // # Requirements
 //
 //   - The subject must come from authentication. A client that chooses its subject has

@@ -23,6 +23,11 @@ const unknownCompletion = 1024
 // Completion is the request's output limit, or [Unknown], times the number of answers. Uploaded files,
 // also in a multipart form, count 765 each. Any other body counts as text. A request without a body is estimated at zero.
 // A gzip body is decompressed first.
+//
+// With this default, a token limit accepts uploads and request streams beyond middleware.WithMaxBody.
+// In a multipart form above 1 MiB, the parts after the first large one can be missed, but a cost limit
+// reads the whole form to find its model. A gRPC, Connect or NDJSON stream of unknown length reserves
+// no prompt. If its response reports no usage, the bytes that the handler has read are charged as text.
 func EstimateOpenAI(r *http.Request, body []byte) Estimate {
 	if r != nil {
 		if content, err := reqbody.Decompress(r, body); err == nil {
