@@ -27,7 +27,7 @@
 // Each run also checks the previous night, because nothing else reports a missed period. [lock.Do]
 // keeps a slow run from overlapping the next period:
 //
-//	day := due.In(zone) // your scheduler's *time.Location, the same in all processes
+//	day := due.In(zone) // your scheduler's *time.Location, the same everywhere
 //	period := day.Format(time.DateOnly)
 //	previous := day.AddDate(0, 0, -1).Format(time.DateOnly)
 //

@@ -2,15 +2,19 @@ package docstest_test
 
 import (
 	"context"
+	"errors"
 	"log"
 	"log/slog"
 	"regexp"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
@@ -22,7 +26,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/records"
 )
 
-// This file holds the code of docs/reference/once.md, and the nightly job from the comment of package once.
+// This file holds the code of docs/reference/once.md. The comment of package once has the nightly job too.
 
 func onceConsume(ctx context.Context, locks lock.Locker, messageID string, sendInvoice func(context.Context) (int, error)) error {
 	runner, err := once.New(locks, "invoices", 7*24*time.Hour)
@@ -51,7 +55,7 @@ func newReportRunner(t *testing.T, locks lock.Locker) *once.Runner {
 }
 
 func monthlyReport(ctx context.Context, locks lock.Locker, runner *once.Runner, due time.Time, zone *time.Location, writeReport func(context.Context) (int, error)) error {
-	day := due.In(zone) // your scheduler's *time.Location, the same on all pods
+	day := due.In(zone) // your scheduler's *time.Location, the same everywhere
 	period := day.Format("2006-01")
 	previous := day.AddDate(0, 0, -day.Day()).Format("2006-01")
 
@@ -152,7 +156,7 @@ func TestMonthlyJobDoesNotOverlapItsNextPeriod(t *testing.T) {
 }
 
 func nightlyReport(ctx context.Context, locks lock.Locker, runner *once.Runner, due time.Time, zone *time.Location, writeReport func(context.Context) (int, error)) error {
-	day := due.In(zone) // your scheduler's *time.Location, the same in all processes
+	day := due.In(zone) // your scheduler's *time.Location, the same everywhere
 	period := day.Format(time.DateOnly)
 	previous := day.AddDate(0, 0, -1).Format(time.DateOnly)
 
@@ -169,6 +173,84 @@ func nightlyReport(ctx context.Context, locks lock.Locker, runner *once.Runner, 
 		_, _, err = once.Do(ctx, runner, period, writeReport)
 		return err
 	})
+}
+
+func repeatReport(ctx context.Context, due time.Time, runReport func(context.Context, time.Time) error) error {
+	ctx, cancel := context.WithTimeout(ctx, 6*time.Hour) // ends the attempts, but not a running report
+	defer cancel()
+	for {
+		err := runReport(ctx, due) // the previous sample
+		if err == nil || errors.Is(err, once.ErrOutcomeUnknown) {
+			return err
+		}
+
+		select {
+		case <-time.After(10 * time.Minute):
+		case <-ctx.Done():
+			return err
+		}
+	}
+}
+
+func TestNightlyJobReportsOnlyAMissedNight(t *testing.T) {
+	var logged strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
+
+	synctest.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		runner := newReportRunner(t, locks)
+		var report twoWrites
+
+		for _, day := range []int{30, 31, 32, 34} { // The 32nd of January is the 1st of February.
+			sleepUntil(time.January, day)
+			require.NoError(t, nightlyReport(t.Context(), locks, runner, time.Now(), time.UTC, report.runWithResult))
+		}
+		report.assertRuns(t, 4)
+	})
+
+	missing := regexp.MustCompile(`period=\S+`).FindAllString(logged.String(), -1)
+	require.Equal(t, []string{"period=2000-01-29", "period=2000-02-02"}, missing)
+}
+
+func TestBusyPodsRepeatTheNightlyJobUntilItHasAResult(t *testing.T) {
+	failure := errors.New("the report failed")
+	cases := map[string]struct {
+		firstRun func(context.Context) error
+		runs     int32
+		err      error
+	}{
+		"success": {firstRun: func(context.Context) error { return nil }, runs: 1},
+		"failure": {firstRun: func(context.Context) error { return failure }, runs: 2},
+		"unknown": {firstRun: func(ctx context.Context) error { once.MarkUnknown(ctx); return failure }, runs: 1, err: once.ErrOutcomeUnknown},
+	}
+	for name, c := range cases {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				locks := memlock.New()
+				runner := newReportRunner(t, locks)
+				var runs atomic.Int32
+				runReport := func(ctx context.Context, due time.Time) error {
+					return nightlyReport(ctx, locks, runner, due, time.UTC, func(ctx context.Context) (int, error) {
+						time.Sleep(15 * time.Minute)
+						if runs.Add(1) == 1 {
+							return 0, c.firstRun(ctx)
+						}
+						return 0, nil
+					})
+				}
+
+				time.Sleep(23*time.Hour + 55*time.Minute) // The later attempts are after midnight.
+				due := time.Now()
+				var pods sync.WaitGroup
+				for range 3 {
+					pods.Go(func() { assert.ErrorIs(t, repeatReport(t.Context(), due, runReport), c.err) })
+				}
+				pods.Wait()
+				require.Equal(t, c.runs, runs.Load())
+			})
+		})
+	}
 }
 
 func TestLateRetryOfAScheduledJobKeepsItsPeriod(t *testing.T) {
