@@ -297,6 +297,10 @@ func WithFingerprint(f func(r *http.Request, body []byte) (string, error)) Optio
 // and cookies are compared, because they may identify the user. See
 // https://github.com/reqlock/reqlock/blob/main/docs/reference/duplicates.md.
 //
+// If outer middleware rewrites the body, it should set r.ContentLength, because the guard takes a
+// shorter body for one that was consumed; see [BodyConsumed]. Middleware that removes the start of
+// the body belongs inside the guard, because the guard cannot always detect that change.
+//
 // Fingerprint cannot see a user that is only in the request's context. Put that
 // user in the key or in [WithCaller]. Inside a [WithFingerprint] function,
 // Fingerprint follows the guard's WithCaller and [WithIgnoredHeaders].

@@ -25,6 +25,8 @@ import (
 // an outage, it has no claim and no reservation yet, and [WithMaxHold] starts with the grant. Joined,
 // replayed and resumed requests need no slot. Nested guards with the same pool take one slot together.
 // With [WithResume], a request keeps waiting after a disconnect, and [Guard.Resume] waits for it.
+// On HTTP/1, a disconnect does not end the wait either if the request has Expect, a chunked body or a
+// body above 1 MiB, because net/http detects a disconnect only after the body has been read.
 //
 // [WithTTL] also applies to the slot. If the slot cannot be renewed, the handler's context is
 // cancelled with [lock.ErrLost]. If the pool's store is unavailable, the request is rejected as
