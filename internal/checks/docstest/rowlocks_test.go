@@ -47,11 +47,7 @@ func TestNextHolderKeepsTheChangeOfALateCommit(t *testing.T) {
 	require.NoError(t, err)
 	saved := make(chan error, 1)
 	go func() { saved <- appendStatus(next.Context(), newer, "shipped") }()
-	require.Eventually(t, func() bool {
-		var waiting int
-		err := db.QueryRowContext(t.Context(), countRowWaiters).Scan(&waiting)
-		return err == nil && waiting == 1
-	}, testkit.LongTimeout, 10*time.Millisecond)
+	awaitRowWaiter(t, db)
 
 	require.NoError(t, older.Commit())
 	require.NoError(t, <-saved)
@@ -63,6 +59,15 @@ func TestNextHolderKeepsTheChangeOfALateCommit(t *testing.T) {
 }
 
 const countRowWaiters = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+
+// awaitRowWaiter waits until one connection waits for a row lock.
+func awaitRowWaiter(t *testing.T, db *sql.DB) {
+	require.Eventually(t, func() bool {
+		var waiting int
+		err := db.QueryRowContext(t.Context(), countRowWaiters).Scan(&waiting)
+		return err == nil && waiting == 1
+	}, testkit.LongTimeout, 10*time.Millisecond)
+}
 
 // openRedsync returns the Locker of one process. The Locker is closed when the test ends.
 func openRedsync(t *testing.T, addr string) lock.Locker {

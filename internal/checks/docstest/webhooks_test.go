@@ -23,12 +23,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/preset"
 )
 
-// This file runs docs/guides/webhooks.md.
-
-func loadOrder(ctx context.Context, tx pgx.Tx, order string) (paid bool, cents int64, err error) {
-	err = tx.QueryRow(ctx, "SELECT paid, cents FROM orders WHERE id = $1 FOR UPDATE", order).Scan(&paid, &cents)
-	return paid, cents, err
-}
+// This file runs the advice on row locks and on a fallback from docs/guides/webhooks.md.
+// The page's code is in internal/e2e/webhooks.
 
 // addFee loads order 1, and saves the whole row as an ORM does.
 func addFee(ctx context.Context, db *pgxpool.Pool, fee int64, beforeSave func()) error {

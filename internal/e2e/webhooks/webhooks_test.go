@@ -109,12 +109,16 @@ func TestEventIsProcessedOnceOnRedis(t *testing.T) {
 	}
 
 	rc := &receiver{processed: func(id string) int { return add(id, 0) }}
-	rc.start(t, func() (*middleware.Guard, error) { return newGuard(sitetest.OpenLocks(t, server), secret) },
-		func(_ context.Context, e event) error {
-			time.Sleep(20 * time.Millisecond) // so that concurrent deliveries overlap
-			add(e.ID, 1)
-			return nil
+	rc.start(t, func() (*middleware.Guard, error) {
+		return preset.Webhook(sitetest.OpenLocks(t, server), preset.WebhookConfig{
+			Source: "billing", EventID: keyfuncs.Header("Webhook-Id"),
+			Verify: func(r *http.Request, body []byte) error { return secret.Verify(body, r.Header) },
 		})
+	}, func(_ context.Context, e event) error {
+		time.Sleep(20 * time.Millisecond) // so that concurrent deliveries overlap
+		add(e.ID, 1)
+		return nil
+	})
 
 	rc.requireProcessedOnce(t, secret)
 }
