@@ -15,6 +15,7 @@ import (
 )
 
 // pay responds by the status of the intent. The provider's HTTP status does not show whether money has moved.
+// A 402 or 422 can have a reason for the payer, such as a wrong CVC.
 func (s *service) pay(c *gin.Context) {
 	ctx := c.Request.Context()
 	card := c.PostForm("card")
@@ -56,6 +57,7 @@ func (s *service) pay(c *gin.Context) {
 }
 
 // show reads the intent of an unpaid order, because a payer can return from the bank before the webhook arrives.
+// With ?card=ID, the response includes the reason why that card has failed.
 func (s *service) show(c *gin.Context) {
 	ctx := c.Request.Context()
 	c.Header("Cache-Control", "no-store")
@@ -85,6 +87,7 @@ func (s *service) show(c *gin.Context) {
 	c.JSON(http.StatusOK, v)
 }
 
+// refund refunds the whole amount. A retry is safe, because "already refunded" counts as a success.
 func (s *service) refund(c *gin.Context) {
 	ctx := c.Request.Context()
 	o, err := s.loadOrder(ctx, c.Param("order"))

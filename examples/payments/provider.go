@@ -101,6 +101,9 @@ func (s *service) confirm(ctx context.Context, o order, card string) (attempt, e
 	return a, err
 }
 
+// readIntent recognizes the payer by the ID of the card. Stripe's test mode gives a test card such as
+// pm_card_visa a new ID in each call. If the reply to its confirmation is lost, the IDs therefore
+// differ, and the payer gets 410 instead of 201.
 func (s *service) readIntent(ctx context.Context, o order, card string) (attempt, error) {
 	intent, err := s.provider.V1PaymentIntents.Retrieve(ctx, o.intent, nil)
 	if err != nil {
