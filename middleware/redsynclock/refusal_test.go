@@ -2,6 +2,8 @@ package redsynclock_test
 
 import (
 	"context"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -25,6 +27,30 @@ func TestRefusedAttemptTakesOneRoundTrip(t *testing.T) {
 		start := time.Now()
 		require.ErrorIs(t, lockOnce(t, l, "key"), lock.ErrBusy)
 		assert.Equal(t, roundTrip, time.Since(start))
+	})
+}
+
+func TestRefusedAttemptSendsNoUnlockAfterReservingTheKey(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		require.NoError(t, store.Servers[0].Set(prefix+"key", "another process"))
+		l, _ := connect(t, store)
+
+		var reservations, unlocks atomic.Int64
+		store.Servers[0].Server().SetPreHook(func(_ *server.Peer, command string, args ...string) bool {
+			switch {
+			case command == "SET" && strings.HasSuffix(args[1], " another process"): // from confirm.lua
+				reservations.Add(1)
+			case strings.HasPrefix(command, "EVAL") && args[1] == "1" && args[2] == prefix+"key": // a script with only the mutex
+				unlocks.Add(1)
+			}
+			return false
+		})
+
+		_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: 5 * time.Second})
+		require.ErrorIs(t, err, lock.ErrBusy)
+		require.Positive(t, reservations.Load())
+		assert.Zero(t, unlocks.Load())
 	})
 }
 
