@@ -239,10 +239,14 @@ func TestPaymentsAndWebhookNeedWithDetachOnAFallback(t *testing.T) {
 		link.Refuse()
 		locks, err := redislock.New(link.Client(), redislock.WithObserver(new(guardtest.Events).Observe))
 		require.NoError(t, err)
-		defer locks.Close()
-
 		guard := detachingPreset(t, name, locks, append(opts, middleware.WithFallback(memlock.New()))...)
-		return timeUntilCancelled(disconnectFrom(t, name, chain{guard}))
+		handler := disconnectFrom(t, name, chain{guard})
+
+		// Minutes of attempts to reconnect would make the test slow.
+		disconnected := time.Now()
+		_ = locks.Close()
+		timeUntilCancelled(handler)
+		return time.Since(disconnected)
 	}
 
 	eachDetachingPreset(t, func(t *testing.T, name string) {
