@@ -204,7 +204,7 @@ var acceptedDifferences = []difference{
 	}},
 	// gin-contrib/timeout hides the denial from error middleware, which adds a second body.
 	{wrongEnding, func(c shortCase) bool { return c.stack == ginTimeout && c.isStopped() && c.handler.name == "c.Error" }},
-	// Behind a buffer, gin's writer reports no body. See "Rare cases" in docs/reference/routers.md.
+	// Behind a buffer, gin's writer reports no body. See "Rare cases" in package ginlock.
 	{wrongEnding, bufferHidesBody},
 	{falseSuccess, func(c shortCase) bool { return bufferHidesBody(c) && c.stack == ginTimeout && c.isStopped() }},
 }
