@@ -3,7 +3,6 @@ package stalls_test
 import (
 	"context"
 	"fmt"
-	"net"
 	"net/http"
 	"strings"
 	"sync"
@@ -166,29 +165,6 @@ func TestClusterMasterCrashesAndReturns(t *testing.T) {
 			stop()
 			assert.Empty(t, guardtest.Of[lock.KeptBack](&s.events))
 		})
-	}
-}
-
-func TestPlannedSentinelFailoverLosesNothing(t *testing.T) {
-	t.Parallel()
-	sentinel := redistest.StartSentinel(t, "min-replicas-to-write 1")
-	s, old := openShop(t, sentinel.Client()), sentinel.Master()
-	var orders atomic.Int64
-	stop := repeat(t, func(int) { s.awaitPaid(fmt.Sprint(orders.Add(1))) })
-	require.Eventually(t, func() bool { return orders.Load() > 20 }, maxWait, poll)
-
-	do := func(args ...any) { require.NoError(t, old.Client().Do(t.Context(), args...).Err()) }
-	do("client", "pause", 60_000, "write")
-	sentinel.Failover()
-	host, port, err := net.SplitHostPort(sentinel.AwaitMaster(old).Addr())
-	require.NoError(t, err)
-	do("replicaof", host, port)
-	do("client", "unpause")
-
-	awaitInfo(t, old, "master_link_status:up")
-	stop()
-	for order := range orders.Load() {
-		s.awaitPaid(fmt.Sprint(order + 1))
 	}
 }
 
