@@ -16,6 +16,7 @@ import (
 
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -24,7 +25,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
-// This file holds the code of docs/reference/guard.md, docs/reference/interrupting.md and docs/operation/deployment.md.
+// This file holds the code of docs/reference/guard.md, docs/reference/interrupting.md and docs/operation/deployment.md,
+// and the guard that the samples of docs/reference/routers.md use.
 
 var _ = []any{interruptOlder, interruptLastEvent}
 
@@ -110,4 +112,15 @@ func TestObserverCountsDenials(t *testing.T) {
 	guarded := observeDenials(memlock.New(), sessionKey(), func(reason string) { reasons = append(reasons, reason) })
 	call(guarded(respondWith(http.StatusOK)), "POST /")
 	assert.Equal(t, []string{"no_key"}, reasons)
+}
+
+func TestGuardForRoutersLocksTheOrderOfThePath(t *testing.T) {
+	locks := memlock.New()
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("id")))
+	guard, err := middleware.NewGuard(locks, key, middleware.WithDetach(time.Minute))
+	require.NoError(t, err)
+
+	mux := http.NewServeMux()
+	mux.Handle("POST /orders/{id}", httplock.Wrap(guard)(http.HandlerFunc(writeKey)))
+	assert.Equal(t, "order:42", call(mux, "POST /orders/042").Body.String())
 }
