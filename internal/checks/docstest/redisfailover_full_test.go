@@ -52,6 +52,7 @@ func TestRefusedFailoverScriptKeepsTheMaster(t *testing.T) {
 		"the name is unknown":                          {func(f *plannedFailover) { f.name = "other" }, "No such master"},
 		"Sentinel has no candidate":                    {func(f *plannedFailover) { f.exclude(f.topology.Replicas()...) }, "NOGOODSLAVE"},
 		"a replica is behind":                          {(*plannedFailover).stallAReplica, "a replica is behind"},
+		"a replica is not connected":                   {(*plannedFailover).disconnectAReplica, "a replica is behind"},
 		"a replica falls behind just before the pause": {(*plannedFailover).stallAReplicaAtThePause, "a replica is behind"},
 		"Sentinel abandons the promotion": {func(f *plannedFailover) {
 			setOnSentinels(f.t, f.topology, "failover-timeout", time.Second)
@@ -226,6 +227,16 @@ func (f *plannedFailover) blockPromotion() (candidate *redistest.Server) {
 func (f *plannedFailover) stallAReplica() {
 	replica := f.topology.Replicas()[0]
 	require.NoError(f.t, replica.Client().Do(f.t.Context(), "client", "pause", redisPatience.Milliseconds(), "write").Err())
+	f.awaitPayments()
+}
+
+// disconnectAReplica keeps one replica from synchronizing, as just after its restart. The master
+// then does not list that replica, but Sentinel could promote it.
+func (f *plannedFailover) disconnectAReplica() {
+	f.forbid(f.old, "psync")
+	f.forbid(f.old, "sync")
+	replica := f.topology.Replicas()[0]
+	require.NoError(f.t, replica.Client().ClientKillByFilter(f.t.Context(), "type", "master").Err())
 	f.awaitPayments()
 }
 
