@@ -30,8 +30,8 @@ func addChatRoutes(mux *http.ServeMux, locks lock.Locker, user keyfuncs.Func, au
 		return err
 	}
 	mux.Handle("POST /chats/{chat}/messages", authenticate(httplock.Wrap(guard)(answer)))
-	mux.Handle("POST /chats/{chat}/stop", authenticate(http.HandlerFunc(guard.Stop)))    // in gin: ginlock.Stop(guard)
-	mux.Handle("GET /chats/{chat}/stream", authenticate(http.HandlerFunc(guard.Resume))) // in gin: ginlock.Resume(guard)
+	mux.Handle("POST /chats/{chat}/stop", authenticate(http.HandlerFunc(guard.Stop)))
+	mux.Handle("GET /chats/{chat}/stream", authenticate(http.HandlerFunc(guard.Resume)))
 	return nil
 }
 
