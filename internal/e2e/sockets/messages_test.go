@@ -1,6 +1,7 @@
 package sockets_test
 
 import (
+	"context"
 	"net/http"
 	"testing"
 	"testing/synctest"
@@ -10,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 func TestOnlyAResendGetsAnEarlierAnswer(t *testing.T) {
@@ -131,21 +133,30 @@ func TestResendAndStopMakeOneCall(t *testing.T) {
 	}
 }
 
-// "failed" would make the user pay for a new ID, although the answer exists.
-func TestResendThatIsStoppedBeforeItsReplayIsBusy(t *testing.T) {
+// A Stop can arrive between the chat's lock and the read of the record.
+func TestEarlyStopFailsNoMessage(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, a, b *pod) {
 		require.Equal(t, "[done]1: tea", a.connect(t, "ann").ask(question("m1", "tea?")))
 
-		b.redis.Delay(0, 100*time.Millisecond)
-		ann := b.connect(t, "ann")
-		for wait := time.Duration(0); wait < time.Second; wait += 50 * time.Millisecond {
-			ann.send(question("m1", "tea?"))
-			time.Sleep(wait)
-			ann.send(stop)
-			assert.Contains(t, []string{"[busy]", "[done]1: tea"}, ann.last().String(), wait)
-			time.Sleep(time.Second)
+		stopped, cancel := context.WithCancelCause(t.Context())
+		cancel(lock.ErrInterrupted)
+		for id, want := range map[string]string{"m1": "[done]1: tea", "m2": "[busy]"} {
+			m := message{User: "ann", Chat: "1", ID: id, Text: "tea?"}
+			assert.Equal(t, want, b.answerOnce(stopped, m, func(reply) {}).String())
 		}
 		assert.Len(t, app.modelCalls(), 1)
+	})
+}
+
+// The pod would renew a reservation that is never settled.
+func TestAnsweredMessageCausesNoMoreCommands(t *testing.T) {
+	inBubble(t, 0, func(t *testing.T, a, _ *pod) {
+		require.Equal(t, "[done]1: tea", a.connect(t, "ann").ask(question("m1", "tea?")))
+		time.Sleep(time.Minute)
+
+		before := a.store.CommandCount()
+		time.Sleep(time.Minute)
+		assert.Equal(t, before, a.store.CommandCount())
 	})
 }
 

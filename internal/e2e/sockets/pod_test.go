@@ -33,7 +33,10 @@ type pod struct {
 	srv        *http.Server
 	background sync.WaitGroup
 	dial       func(ctx context.Context, network, addr string) (net.Conn, error)
-	redis      *bubble.Link // nil with real Redis
+
+	// These are nil with real Redis.
+	redis *bubble.Link
+	store interface{ CommandCount() int }
 
 	// terminate takes the steps of serveUntilSignal after SIGTERM. Later calls wait for the first.
 	terminate func()
@@ -49,6 +52,7 @@ func inBubble(t *testing.T, answerTime time.Duration, test func(t *testing.T, a,
 			link := store.NewLink()
 			p := newPod(t, link.Client())
 			p.redis = link
+			p.store = store.Servers[0]
 			_, network := bubble.Serve(t, p.srv)
 			p.dial = network.Dial
 			t.Cleanup(p.terminate)
