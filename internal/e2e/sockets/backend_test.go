@@ -149,6 +149,26 @@ func saveAnswer(ctx context.Context, m message, text string, complete bool) erro
 	return app.save(ctx, m, text)
 }
 
+// deleteHistory panics for the chat "panic".
+func deleteHistory(ctx context.Context, m message) error {
+	if m.Chat == "panic" {
+		panic("a defect in deleteHistory")
+	}
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+
+	app.mu.Lock()
+	defer app.mu.Unlock()
+	delete(app.histories, m.User+"/"+m.Chat)
+	return nil
+}
+
+func askAndSaveTitle(ctx context.Context, _ message) error {
+	_, err := askModel(ctx, []string{"title?"}, func(string) {})
+	return err
+}
+
 // postReply panics for the question "unposted?".
 func postReply(ctx context.Context, m message, r reply) error {
 	if m.Text == "unposted?" {

@@ -50,6 +50,15 @@ func (c client) read() (r reply, err error) {
 	return r, err
 }
 
+// discardReplies reads until the socket closes.
+func (c client) discardReplies() {
+	for {
+		if _, err := c.read(); err != nil {
+			return
+		}
+	}
+}
+
 // start sends m, and waits for the first text of its answer.
 func (c client) start(m message) {
 	c.t.Helper()

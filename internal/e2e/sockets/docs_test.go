@@ -45,11 +45,12 @@ func limitsOf(user string) []quota.Limit {
 }
 
 type message struct {
-	User string `json:"-"` // from your authentication, never from the client
-	Chat string `json:"chat"`
-	ID   string `json:"id"`
-	Text string `json:"text"`
-	Stop bool   `json:"stop"`
+	User   string `json:"-"` // from your authentication, never from the client
+	Chat   string `json:"chat"`
+	ID     string `json:"id"`
+	Text   string `json:"text"`
+	Stop   bool   `json:"stop"`
+	Delete bool   `json:"delete"`
 }
 
 type reply struct {
@@ -150,6 +151,10 @@ func (s *messageService) fromSocket(m message, send func(reply)) {
 		send(reply{Kind: "failed"})
 		return
 	}
+	if m.Delete {
+		send(s.deleteChat(m))
+		return
+	}
 
 	// The answer continues after a disconnect, so that a resend can get it.
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute) // longer than your longest answer
@@ -223,6 +228,41 @@ func (w *socketWriter) write(id string, r reply) {
 
 func (s *messageService) addSocketRoute(router *gin.Engine, authenticate gin.HandlerFunc) {
 	router.GET("/socket", authenticate, func(c *gin.Context) { s.serveSocket(c.Writer, c.Request, c.GetString("userID")) })
+}
+
+func (s *messageService) deleteChat(m message) (last reply) {
+	last = reply{Kind: "failed"} // the result after a panic
+	defer logPanic()
+
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	options := lock.Options{Wait: 30 * time.Second, Interrupt: true} // stops the running answer
+	err := lock.Do(ctx, s.locks, m.chatKey(), options, func(ctx context.Context) error {
+		return deleteHistory(ctx, m)
+	})
+
+	switch {
+	case err == nil:
+		return reply{Kind: "deleted"}
+	case errors.Is(err, lock.ErrBusy), errors.Is(err, lock.ErrInterrupted), errors.Is(err, lock.ErrUnavailable):
+		return reply{Kind: "busy"}
+	}
+	log.Printf("chat not deleted: %q", err)
+	return reply{Kind: "failed"}
+}
+
+func (s *messageService) makeTitle(m message) error {
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+
+	reservation, err := s.budget.ReserveJob(ctx, quota.Job{
+		Limits: map[quota.Account][]quota.Limit{{Scope: "user", Subject: m.User}: limitsOf(m.User)},
+	})
+	if err != nil {
+		return err // quota.ErrExceeded if the budget is used up
+	}
+	defer reservation.Cancel(ctx) // keeps the charge of the call
+	return askAndSaveTitle(quota.NewContext(ctx, reservation), m)
 }
 
 func (s *messageService) finishAnswersOnShutdown(srv *http.Server, background *sync.WaitGroup) {

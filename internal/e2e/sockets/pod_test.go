@@ -141,7 +141,7 @@ func (p *pod) addHTTPRoutes(t *testing.T, router *gin.Engine, user keyfuncs.Func
 		m := message{User: c.GetString("userID"), Chat: c.Param("chat"), Text: string(text)}
 		c.String(http.StatusOK, converse(c.Request.Context(), m, func(reply) {}).String())
 	})
-	router.DELETE("/chats/:chat", authenticate, lockChat(middleware.WithInterrupt(10*time.Second)), func(c *gin.Context) {
+	router.DELETE("/chats/:chat", authenticate, lockChat(middleware.WithInterrupt(30*time.Second)), func(c *gin.Context) {
 		c.Status(http.StatusNoContent)
 	})
 }
