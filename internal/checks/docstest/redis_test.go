@@ -1,11 +1,13 @@
 package docstest_test
 
 import (
+	"errors"
 	"net/http"
 	"testing"
 	"time"
 
 	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
@@ -71,4 +73,32 @@ func TestQuorumGrantsAKey(t *testing.T) {
 
 	handler := httplock.New(locks, keyfuncs.Path)(respondWith(http.StatusCreated))
 	require.Equal(t, http.StatusCreated, call(handler, "POST /").Code)
+}
+
+func clientFromURL(redisURL string) (*redis.Client, error) {
+	options, err := redis.ParseURL(redisURL) // such as rediss://user:password@host:6379
+	if err != nil {
+		return nil, errors.New("the Redis URL is invalid") // err can contain the password
+	}
+	rdb := redis.NewClient(options)
+	return rdb, nil
+}
+
+func TestLockerLogsInWithThePasswordOfTheURL(t *testing.T) {
+	server := redistest.Start(t)
+	require.NoError(t, server.Client().ConfigSet(t.Context(), "requirepass", "se/cret").Err())
+
+	_, err := clientFromURL("redis://default:se/cret@" + server.Addr())
+	require.Error(t, err)
+	assert.NotContains(t, err.Error(), "cret")
+
+	rdb, err := clientFromURL("redis://default:se%2Fcret@" + server.Addr())
+	require.NoError(t, err)
+	defer rdb.Close()
+	locks, err := redsynclock.New(rdb)
+	require.NoError(t, err)
+	defer locks.Close()
+
+	handler := httplock.New(locks, keyfuncs.Path)(respondWith(http.StatusCreated))
+	assert.Equal(t, http.StatusCreated, call(handler, "POST /").Code)
 }
