@@ -1,7 +1,7 @@
 // Package peers compares reqlock with other libraries. It is a separate module,
 // so that users of reqlock do not depend on them.
 //
-// The program bench and the benchmarks produce the figures in docs/reference/benchmarks.md.
+// The program bench and the benchmarks produce the figures in docs/reference/benchmarks.md and README.md.
 //
 // Each TestHazard function shows one hazard of a plain redsync mutex, and checks
 // that redislock avoids it. Package redsynclock covers the same situations in
