@@ -329,7 +329,7 @@ type visitor struct {
 func (s *site) send(r *http.Request) *visitor { return s.sendBy(s.Client(), r) }
 
 func (s *site) sendBy(client *http.Client, r *http.Request) *visitor {
-	ctx, cancel := context.WithTimeout(r.Context(), 3*patience)
+	ctx, cancel := context.WithCancel(r.Context())
 	v := &visitor{s: s, disconnect: cancel, done: make(chan struct{})}
 	go func() {
 		defer close(v.done)
@@ -346,9 +346,14 @@ func (s *site) sendBy(client *http.Client, r *http.Request) *visitor {
 	return v
 }
 
+// limitWait disconnects v if its next step hangs. The limit does not cover the whole response,
+// because the time to transfer megabytes depends on the machine.
+func (v *visitor) limitWait() *time.Timer { return time.AfterFunc(3*patience, v.disconnect) }
+
 // head waits for the status and the header.
 func (v *visitor) head() *http.Response {
 	v.s.t.Helper()
+	defer v.limitWait().Stop()
 	<-v.done
 	require.NoError(v.s.t, v.err)
 	return v.resp
@@ -362,6 +367,7 @@ func (v *visitor) role() string {
 // reads checks that the next part of the body is text.
 func (v *visitor) reads(text string) {
 	v.s.t.Helper()
+	defer v.limitWait().Stop()
 	p := make([]byte, len(text))
 	_, err := io.ReadFull(v.head().Body, p)
 	require.NoError(v.s.t, err)
@@ -370,6 +376,7 @@ func (v *visitor) reads(text string) {
 
 // rest reads the rest of the body.
 func (v *visitor) rest() (string, error) {
+	defer v.limitWait().Stop()
 	<-v.done
 	if v.err != nil {
 		return "", v.err
