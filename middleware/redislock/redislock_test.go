@@ -50,6 +50,10 @@ func TestProtocol(t *testing.T) {
 	guardtest.Protocol(t, onRedis(t, 0))
 }
 
+// realServerTTL is the shortest TTL of the conformance suite on real servers. A busy machine can
+// stall for longer than the suite's own TTL, and the Locker must then refuse the late grant.
+const realServerTTL = 1500 * time.Millisecond
+
 // onRedis starts a server, and returns the function that opens a Fixture on it. Only the Fixture's
 // Locker has opts. A poolSize of 0 selects the default.
 func onRedis(t *testing.T, poolSize int, opts ...redislock.Option) func(*testing.T) locktest.Fixture {
@@ -70,7 +74,7 @@ func onRedis(t *testing.T, poolSize int, opts ...redislock.Option) func(*testing
 		return locktest.Fixture{
 			Locker: l,
 			Peer:   open(t, server.Client(), redislock.WithPrefix(prefix)),
-			MinTTL: 1500 * time.Millisecond,
+			MinTTL: realServerTTL,
 			Lose: func(key string) {
 				require.NoError(t, server.Client().Del(t.Context(), prefix+"{"+key+"}:lock").Err())
 			},

@@ -39,13 +39,14 @@ func TestClusterConformance(t *testing.T) {
 	locktest.Run(t, func(t *testing.T) locktest.Fixture {
 		proxied := proxiesOf(t, cluster.Addrs()...)
 		admin := cluster.Client()
-		return locktest.Fixture{
+		return guardtest.WithMinTTL(locktest.Fixture{
 			Locker: open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = proxied.dial }), conformanceTimeout(t)),
 			Peer:   open(t, cluster.Client(), conformanceTimeout(t)),
+			MinTTL: realServerTTL,
 			Lose:   func(key string) { require.NoError(t, admin.Del(t.Context(), lockKey(key)).Err()) },
 			Break:  func() { proxied.blackHole(true) },
 			Heal:   func() { proxied.blackHole(false) },
-		}
+		})
 	})
 }
 
@@ -59,13 +60,14 @@ func TestSentinelConformance(t *testing.T) {
 	locktest.Run(t, func(t *testing.T) locktest.Fixture {
 		proxied := sentinelProxies(t, sentinel)
 		admin := sentinel.Client()
-		return locktest.Fixture{
+		return guardtest.WithMinTTL(locktest.Fixture{
 			Locker: open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = proxied.dial }), conformanceTimeout(t)),
 			Peer:   open(t, sentinel.Client(), conformanceTimeout(t)),
+			MinTTL: realServerTTL,
 			Lose:   func(key string) { require.NoError(t, admin.Del(t.Context(), lockKey(key)).Err()) },
 			Break:  func() { proxied.blackHole(true) },
 			Heal:   func() { proxied.blackHole(false) },
-		}
+		})
 	})
 }
 
@@ -84,9 +86,10 @@ func TestQuorumConformance(t *testing.T) {
 			proxied = append(proxied, proxies[s.Addr()].Addr())
 		}
 
-		return locktest.Fixture{
+		return guardtest.WithMinTTL(locktest.Fixture{
 			Locker: openQuorum(t, proxied, conformanceTimeout(t)),
 			Peer:   openQuorum(t, addrsOf(servers), conformanceTimeout(t)),
+			MinTTL: realServerTTL,
 			Lose: func(key string) {
 				for _, s := range servers {
 					require.NoError(t, s.Client().Del(t.Context(), lockKey(key)).Err())
@@ -95,7 +98,7 @@ func TestQuorumConformance(t *testing.T) {
 			LocalWork: true,
 			Break:     func() { proxies.blackHole(true) },
 			Heal:      func() { proxies.blackHole(false) },
-		}
+		})
 	})
 }
 

@@ -27,7 +27,7 @@ func Conformance(t *testing.T, open func(*testing.T) locktest.Fixture) {
 		if sub != t && path.Base(sub.Name()) != "no_goroutine_leaks" && !HoldsManyKeys(sub) {
 			sub.Parallel()
 		}
-		return withMinTTL(open(sub))
+		return WithMinTTL(open(sub))
 	})
 }
 
@@ -92,7 +92,7 @@ func runCases(t *testing.T, first locktest.Fixture, open func(*testing.T) lockte
 		if sub == t {
 			return first
 		}
-		return withMinTTL(open(sub))
+		return WithMinTTL(open(sub))
 	})
 }
 
@@ -106,9 +106,9 @@ func (r caseRunner) RunConformanceCase(t *testing.T, name string, run func(*test
 	r.runCase(t, name, run)
 }
 
-// withMinTTL makes the Lockers of f extend each shorter TTL to f.MinTTL. On a busy machine, a real
+// WithMinTTL makes the Lockers of f extend each shorter TTL to f.MinTTL. On a busy machine, a real
 // server can reply too late for the suite's own TTL.
-func withMinTTL(f locktest.Fixture) locktest.Fixture {
+func WithMinTTL(f locktest.Fixture) locktest.Fixture {
 	if f.MinTTL == 0 {
 		return f
 	}
