@@ -41,7 +41,8 @@ var rowChecks = map[string]func(t *testing.T, s comparedService, cell string){
 }
 
 func TestComparisonOfGuardsIsTrue(t *testing.T) {
-	header, rows := firstTable(t, read(t, "../../../docs/reference/presets.md"))
+	_, section, _ := strings.Cut(read(t, "../../../docs/reference/presets.md"), "## Guards and presets compared")
+	header, rows := firstTable(t, section)
 	require.Len(t, rows, len(rowChecks))
 
 	for _, row := range rows {
