@@ -209,3 +209,15 @@ test("a program for 0.20.0", async (t) => {
     assert.equal(new Set(requests.map(({ key }) => key)).size, 3);
   });
 });
+
+test("a program for 0.21.0", async (t) => {
+  await t.test("a payment with an unknown outcome keeps its Idempotency-Key through a 401", async (t) => {
+    const clickThreeTimes = async (client) => {
+      const pay = async () => (await client.fetch(`${site}/pay`, post)).status;
+      return [await pay(), await pay(), await pay()];
+    };
+    const { value, requests } = await simulate(t, [gatewayError(502), json(401, {}), json(201, {})], clickThreeTimes, {});
+    assert.deepEqual(value, [502, 401, 201]);
+    assert.equal(new Set(requests.map(({ key }) => key)).size, 1);
+  });
+});
