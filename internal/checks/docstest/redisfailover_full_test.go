@@ -8,7 +8,8 @@ import (
 	"net"
 	"os"
 	"os/exec"
-	"strings"
+	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -23,7 +24,9 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
 
-// These tests run the failover script of docs/operation/redis.md while clients pay.
+// These tests run the failover script, with the settings of docs/operation/redis.md, while clients pay.
+
+const failoverScript = "../../../scripts/sentinel-failover"
 
 func TestFailoverScriptLosesNoRecord(t *testing.T) {
 	t.Parallel()
@@ -80,8 +83,8 @@ func TestFailoverScriptKeepsThePauseDuringALatePromotion(t *testing.T) {
 	t.Parallel()
 	const pause = 3 * time.Second
 	f := prepareFailover(t, redistest.Passwords{})
-	require.Contains(t, f.script, "PAUSE 60000")
-	f.script = strings.ReplaceAll(f.script, "PAUSE 60000", "PAUSE 3000")
+	require.Contains(t, read(t, failoverScript), "PAUSE 60000")
+	f.wrapCLI(`if [[ $* == *" PAUSE 60000 WRITE" ]]; then set -- "${@:1:$#-2}" 3000 WRITE; fi`)
 	candidate := f.blockPromotion()
 
 	first := f.startScript()
@@ -114,8 +117,8 @@ type plannedFailover struct {
 	topology  *redistest.Sentinel
 	old       *redistest.Server // the master before the script
 	passwords redistest.Passwords
-	script    string
-	name      string // the script's argument for the master's name
+	name      string   // the script's argument for the master's name
+	env       []string // the script's environment, except the passwords
 
 	pods        []*countingPod
 	paid        atomic.Int64 // the number of orders that each pod has finished
@@ -133,8 +136,8 @@ func prepareFailover(t *testing.T, passwords redistest.Passwords) *plannedFailov
 		topology:  topology,
 		old:       topology.Master(),
 		passwords: passwords,
-		script:    redisBlocks(t, "Sentinel", "bash")[0],
 		name:      topology.Name(),
+		env:       []string{"PATH=" + os.Getenv("PATH")},
 		pods:      startCountingPods(t, func() redis.UniversalClient { return topology.Client() }),
 	}
 	f.startClients()
@@ -179,8 +182,8 @@ func (f *plannedFailover) startScript() *proctest.Process {
 	host, port, err := net.SplitHostPort(f.topology.Addrs()[0])
 	require.NoError(f.t, err)
 
-	cmd := exec.Command("bash", "-c", f.script, "failover.sh", host, port, f.name)
-	cmd.Env = []string{"PATH=" + os.Getenv("PATH")}
+	cmd := exec.Command(failoverScript, host, port, f.name)
+	cmd.Env = slices.Clone(f.env)
 	if f.passwords.Servers != "" {
 		cmd.Env = append(cmd.Env, "REDIS_PASSWORD="+f.passwords.Servers)
 	}
@@ -188,6 +191,14 @@ func (f *plannedFailover) startScript() *proctest.Process {
 		cmd.Env = append(cmd.Env, "SENTINEL_PASSWORD="+f.passwords.Sentinels)
 	}
 	return proctest.Start(f.t, cmd)
+}
+
+// wrapCLI runs shell code before each of the script's calls of redis-cli. The code can change the arguments.
+func (f *plannedFailover) wrapCLI(code string) {
+	file := filepath.Join(f.t.TempDir(), "wrapper")
+	wrapper := fmt.Sprintf("redis-cli() {\n%s\ncommand redis-cli \"$@\"\n}\n", code)
+	require.NoError(f.t, os.WriteFile(file, []byte(wrapper), 0o600))
+	f.env = append(f.env, "BASH_ENV="+file)
 }
 
 // forbid makes server refuse a command.
@@ -240,20 +251,17 @@ func (f *plannedFailover) disconnectAReplica() {
 	f.awaitPayments()
 }
 
-// lastWrite wraps redis-cli. Before a pause, it stalls one replica and writes to the master. Its
-// arguments are the addresses of those two servers.
+// lastWrite stalls one replica and writes to the master before a pause. Its arguments are the
+// addresses of those two servers.
 const lastWrite = `
-redis-cli() {
-  if [[ $* == *" PAUSE "* ]]; then
-    command redis-cli -u redis://%s CLIENT PAUSE 60000 WRITE
-    command redis-cli -u redis://%s SET last write
-  fi
-  command redis-cli "$@"
-}
+if [[ $* == *" PAUSE "* ]]; then
+  command redis-cli -u redis://%s CLIENT PAUSE 60000 WRITE
+  command redis-cli -u redis://%s SET last write
+fi
 `
 
 func (f *plannedFailover) stallAReplicaAtThePause() {
-	f.script = fmt.Sprintf(lastWrite, f.topology.Replicas()[0].Addr(), f.old.Addr()) + f.script
+	f.wrapCLI(fmt.Sprintf(lastWrite, f.topology.Replicas()[0].Addr(), f.old.Addr()))
 }
 
 // assertOnlyWritableMaster checks that master accepts a write long before a pause would end, and
