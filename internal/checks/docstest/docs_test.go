@@ -19,9 +19,6 @@ var (
 	code    = regexp.MustCompile("(?s)```.*?```")
 	excerpt = regexp.MustCompile("(?s)```(sql|jsx?|html)\n(.*?)```")
 	indent  = regexp.MustCompile(`\n[ \t]+`)
-	link    = regexp.MustCompile(`\]\(([^)\s]+)\)`)
-	heading = regexp.MustCompile(`(?m)^#+ (.+)$`)
-	dropped = regexp.MustCompile(`[^\p{L}\p{N}_ -]`) // from a heading's anchor
 
 	commentBlock  = regexp.MustCompile(`(?m)^\t*//\t.*\n(\t*//(\t.*)?\n)*`)
 	commentMarker = regexp.MustCompile(`(?m)^\t*//\t?`)
@@ -48,30 +45,14 @@ If the code imports a module that the root go.mod lacks, use internal/e2e/*/docs
 
 %s`
 
-// TestDocs checks that all Go code in the documentation is compiled, and that all links resolve.
+// TestDocs checks that all Go code in the documentation is compiled.
 func TestDocs(t *testing.T) {
 	t.Chdir("../../..")
 	compiled := readUnindented(t, sources...)
 
 	for _, page := range glob(t, pages...) {
-		text := read(t, page)
-		for _, block := range goCode.FindAllStringSubmatch(text, -1) {
+		for _, block := range goCode.FindAllStringSubmatch(read(t, page), -1) {
 			assert.True(t, strings.Contains(compiled, unindent(block[1])), missingCopy, page, block[1])
-		}
-
-		for _, to := range link.FindAllStringSubmatch(code.ReplaceAllString(text, ""), -1) {
-			if strings.Contains(to[1], "://") {
-				continue
-			}
-
-			target := page
-			path, anchor, _ := strings.Cut(to[1], "#")
-			if path != "" {
-				target = filepath.Join(filepath.Dir(page), path)
-			}
-			if _, err := os.Stat(target); assert.NoError(t, err, "%s: %s", page, to[1]) && anchor != "" {
-				assert.Contains(t, anchors(read(t, target)), anchor, "%s: %s", page, to[1])
-			}
 		}
 	}
 }
@@ -148,14 +129,6 @@ func readUnindented(t *testing.T, patterns ...string) string {
 		all.WriteString(unindent(read(t, file)))
 	}
 	return all.String()
-}
-
-// anchors returns the anchors that GitHub gives to the headings of a page.
-func anchors(text string) (all []string) {
-	for _, h := range heading.FindAllStringSubmatch(code.ReplaceAllString(text, ""), -1) {
-		all = append(all, strings.ReplaceAll(dropped.ReplaceAllString(strings.ToLower(h[1]), ""), " ", "-"))
-	}
-	return all
 }
 
 func glob(t *testing.T, patterns ...string) (files []string) {

@@ -1,0 +1,7 @@
+package anchors_test
+
+func Example()                {}
+func Example_twoPools()       {}
+func ExampleNewPool()         {}
+func ExamplePool_Take_twice() {}
+func ExampleMissing()         {}
