@@ -107,7 +107,7 @@ func documentedSettings(t *testing.T, replicas bool) []string {
 	}
 
 	// These lines restore the defaults of Redis that redistest changes.
-	return []string{"save 3600 1 300 100 60 10000", "appendfsync everysec", settings}
+	return []string{"save 3600 1 300 100 60 10000", "appendfsync everysec", "repl-diskless-sync-delay 5", settings}
 }
 
 // preventAutomaticFailovers keeps the sentinels from replacing a server that is slow or restarts.

@@ -4,12 +4,14 @@ package docstest_test
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -22,6 +24,7 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // These tests run the failover script, with the settings of docs/operation/redis.md, while clients pay.
@@ -43,6 +46,58 @@ func TestFailoverScriptLosesNoRecord(t *testing.T) {
 			f.assertPaymentsContinueAndRunOnce()
 		})
 	}
+}
+
+// The paused master pings its replicas once a second, also after the promotion. The replicas then need
+// a full sync, and the new master refuses renewals until one of them has finished.
+func TestFailoverScriptKeepsLeasesThroughAFullSync(t *testing.T) {
+	t.Parallel()
+	f := prepareFailover(t, redistest.Passwords{})
+
+	// Each second of the configured delay becomes a minute, so that a busy machine cannot be mistaken for it.
+	for _, server := range f.topology.Servers() {
+		const setting = "repl-diskless-sync-delay"
+		delay, err := strconv.Atoi(server.Client().ConfigGet(t.Context(), setting).Val()[setting])
+		require.NoError(t, err)
+		require.NoError(t, server.Client().ConfigSet(t.Context(), setting, strconv.Itoa(60*delay)).Err())
+	}
+
+	leases := make(map[string]lock.Lease)
+	for name, locks := range redisLockers(t, 1, func() redis.UniversalClient { return f.topology.Client() }) {
+		require.Eventually(t, func() bool {
+			lease, err := locks.Acquire(t.Context(), rand.Text(), lock.Options{TTL: time.Minute})
+			leases[name] = lease
+			return err == nil
+		}, redisPatience, redisPoll)
+	}
+
+	require.Zero(t, f.startScript().ExitCode())
+	f.assertOnlyWritableMaster(f.topology.AwaitMaster(f.old))
+	f.assertPaymentsContinueAndRunOnce()
+	for name, lease := range leases {
+		assert.NoError(t, context.Cause(lease.Context()), name)
+	}
+}
+
+func TestOldMasterRestartsAsAReplicaAfterTheFailoverScript(t *testing.T) {
+	t.Parallel()
+	f := prepareFailover(t, redistest.Passwords{})
+	require.Zero(t, f.startScript().ExitCode())
+
+	f.old.Restart()
+	assert.Equal(t, "slave", f.old.Client().InfoMap(t.Context(), "replication").Item("Replication", "role"))
+}
+
+func TestFailoverScriptWarnsIfItCannotSaveTheRole(t *testing.T) {
+	t.Parallel()
+	f := prepareFailover(t, redistest.Passwords{})
+	f.forbid(f.old, "config")
+
+	script := f.startScript()
+	require.Zero(t, script.ExitCode())
+	assert.Contains(t, script.Output(), "has not saved its new role")
+	f.assertOnlyWritableMaster(f.topology.AwaitMaster(f.old))
+	f.assertPaymentsContinueAndRunOnce()
 }
 
 func TestRefusedFailoverScriptKeepsTheMaster(t *testing.T) {
