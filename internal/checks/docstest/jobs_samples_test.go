@@ -86,39 +86,6 @@ func startExport(locks lock.Locker, background *sync.WaitGroup, userID string, e
 	}
 }
 
-func sendReceiptLater(locks lock.Locker, background *sync.WaitGroup, order int64, sendReceipt func(context.Context) error) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		key := keyfuncs.Key("order", strconv.FormatInt(order, 10))
-		ctx := lock.NewContext(context.WithoutCancel(r.Context()), nil) // in gin: c.Request.Context(), because gin reuses c
-
-		background.Go(func() { // a sync.WaitGroup
-			if err := doWhenFree(ctx, locks, key, sendReceipt); err != nil {
-				slog.ErrorContext(ctx, "sending the receipt failed", "key", key, "err", err)
-			}
-		})
-		w.WriteHeader(http.StatusAccepted)
-	}
-}
-
-func doWhenFree(ctx context.Context, locks lock.Locker, key string, work func(context.Context) error) error {
-	deadline := time.Now().Add(10 * time.Minute) // longer than all the work that can queue for one key
-	for {
-		started := false
-		err := lock.Do(ctx, locks, key, lock.Options{}.WaitUntil(deadline), func(ctx context.Context) error {
-			started = true
-			ctx, cancel := context.WithTimeout(ctx, 5*time.Minute) // well above the slowest run
-			defer cancel()
-			return work(ctx)
-		})
-
-		temporary := errors.Is(err, lock.ErrUnavailable) || errors.Is(err, lock.ErrQueueFull)
-		if started || !temporary || time.Now().After(deadline) {
-			return err
-		}
-		time.Sleep(time.Second)
-	}
-}
-
 func runOnOnePod(ctx context.Context, locks lock.Locker, work func(context.Context) error) {
 	for ctx.Err() == nil {
 		err := lock.Do(ctx, locks, "worker:outbox", lock.Options{}, work)

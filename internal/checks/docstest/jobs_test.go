@@ -13,12 +13,15 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/once"
 	"github.com/reqlock/reqlock/middleware/preset"
+	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
 // This file runs the code of docs/guides/jobs.md.
@@ -51,6 +54,57 @@ func TestJobFinishesAfterSIGTERM(t *testing.T) {
 	})
 }
 
+// A job sends its mail, and then meets an outage in an inner call. The outer call returns the same
+// error as if the job had never started, so only the job's own variable prevents a second mail.
+func TestJobThatHasStartedCanReturnErrUnavailable(t *testing.T) {
+	type work = func(context.Context) error
+	calls := map[string]func(context.Context, lock.Locker, string, work) error{
+		"lock.Do": func(ctx context.Context, locks lock.Locker, key string, fn work) error {
+			return lock.Do(ctx, locks, key, lock.Options{}, fn)
+		},
+		"lock.DoAll": func(ctx context.Context, locks lock.Locker, key string, fn work) error {
+			return lock.DoAll(ctx, locks, []string{key}, lock.Options{}, fn)
+		},
+		"once.Do": func(ctx context.Context, locks lock.Locker, id string, fn work) error {
+			runner, err := once.New(locks, "mails", time.Hour)
+			if err != nil {
+				return err
+			}
+			_, _, err = once.Do(ctx, runner, id, func(ctx context.Context) (int, error) { return 0, fn(ctx) })
+			return err
+		},
+	}
+
+	for name, do := range calls {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				link := bubble.NewStore(t, bubble.Single).NewLink()
+				locks, err := redsynclock.New(link.Client(), redsynclock.WithObserver(ignoreEvent))
+				require.NoError(t, err)
+				t.Cleanup(func() { _ = locks.Close() }) // Close can fail during an outage.
+
+				mails := 0
+				runJob := func() (started bool, err error) {
+					err = do(t.Context(), locks, "job:mail", func(ctx context.Context) error {
+						started = true
+						mails++
+						link.Silence()
+						return do(ctx, locks, "order:42", func(context.Context) error { return nil })
+					})
+					return started, err
+				}
+
+				for _, wantStarted := range []bool{true, false} { // The second job meets the outage first.
+					started, err := runJob()
+					assert.ErrorIs(t, err, lock.ErrUnavailable)
+					assert.Equal(t, wantStarted, started)
+				}
+				assert.Equal(t, 1, mails)
+			})
+		})
+	}
+}
+
 func TestWorkThatHangsFreesItsKeyAtTheLimit(t *testing.T) {
 	hang := func(ctx context.Context) error {
 		select {
@@ -70,9 +124,6 @@ func TestWorkThatHangsFreesItsKeyAtTheLimit(t *testing.T) {
 		}},
 		{"export:ann", time.Hour, func(locks lock.Locker, background *sync.WaitGroup) {
 			call(startExport(locks, background, "ann", hang), "POST /exports")
-		}},
-		{"order:42", 5 * time.Minute, func(locks lock.Locker, background *sync.WaitGroup) {
-			call(sendReceiptLater(locks, background, 42, hang), shipRequest)
 		}},
 	} {
 		t.Run(tt.key, func(t *testing.T) {

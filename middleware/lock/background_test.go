@@ -1,8 +1,9 @@
-package docstest_test
+package lock_test
 
 import (
 	"context"
 	"net/http"
+	"net/http/httptest"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -15,13 +16,29 @@ import (
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// This file runs the code of "Work after the handler" in docs/guides/jobs.md.
+// This file runs the code of ExampleDo_afterTheHandler, which docs/guides/jobs.md quotes.
+
+const shipPath = "/orders/042/ship"
+
+func shipRoute(locks lock.Locker, handler http.HandlerFunc) http.Handler {
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
+	mux := http.NewServeMux()
+	mux.Handle("POST /orders/{order}/ship", httplock.New(locks, key, middleware.WithDetach(time.Minute))(handler))
+	return mux
+}
+
+func post(handler http.Handler, target string) (status int) {
+	w := httptest.NewRecorder()
+	handler.ServeHTTP(w, httptest.NewRequest(http.MethodPost, target, nil))
+	return w.Code
+}
 
 // receipts runs and counts the background work for order 42.
 type receipts struct {
@@ -48,7 +65,7 @@ func (r *receipts) accept(t *testing.T, locks lock.Locker, n int) {
 
 	var clients sync.WaitGroup
 	for range n {
-		clients.Go(func() { assert.Equal(t, http.StatusAccepted, call(route, shipRequest).Code) })
+		clients.Go(func() { assert.Equal(t, http.StatusAccepted, post(route, shipPath)) })
 	}
 	clients.Wait()
 }
@@ -61,7 +78,7 @@ func (r *receipts) awaitRuns() int {
 
 func openLinkedLocker(t *testing.T) (*redsynclock.Locker, *bubble.Link) {
 	link := bubble.NewStore(t, bubble.Single).NewLink()
-	locks, err := redsynclock.New(link.Client(), redsynclock.WithObserver(ignoreEvent))
+	locks, err := redsynclock.New(link.Client(), redsynclock.WithObserver(func(context.Context, lock.Event) {}))
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = locks.Close() }) // Close can fail during an outage.
 	return locks, link
@@ -85,9 +102,9 @@ func TestWorkAfterTheHandlerHoldsTheRoutesKey(t *testing.T) {
 				time.Sleep(restOfHandler)
 			})
 
-			assert.Equal(t, http.StatusAccepted, call(route, shipRequest).Code)
+			assert.Equal(t, http.StatusAccepted, post(route, shipPath))
 			synctest.Wait()
-			assert.Equal(t, http.StatusTooManyRequests, call(route, shipRequest).Code)
+			assert.Equal(t, http.StatusTooManyRequests, post(route, shipPath))
 
 			background.Wait()
 			assert.Equal(t, restOfHandler+time.Minute, sentAfter)
@@ -109,7 +126,7 @@ func TestWorkAfterWebhooksForOneOrderRunsInSequence(t *testing.T) {
 		start := time.Now()
 
 		for _, event := range []string{"a", "b", "c", "d"} {
-			assert.Equal(t, http.StatusAccepted, call(webhook, "POST /webhooks?event="+event).Code)
+			assert.Equal(t, http.StatusAccepted, post(webhook, "/webhooks?event="+event))
 		}
 		assert.Equal(t, 4, work.awaitRuns())
 		assert.Equal(t, 4*time.Second, time.Since(start))
@@ -147,7 +164,7 @@ func TestWorkAfterTheHandlerSurvivesAFullQueue(t *testing.T) {
 		handler := work.handler(memlock.New())
 
 		for range jobs {
-			call(handler, shipRequest)
+			post(handler, shipPath)
 		}
 		assert.Equal(t, jobs, work.awaitRuns())
 	})
@@ -174,10 +191,35 @@ func TestWorkAfterTheHandlerGivesUpAfterTenMinutes(t *testing.T) {
 				var work receipts
 				start := time.Now()
 
-				call(work.handler(locks), shipRequest)
+				post(work.handler(locks), shipPath)
 				assert.Zero(t, work.awaitRuns())
 				assert.WithinDuration(t, start.Add(10*time.Minute), time.Now(), 2*time.Second)
 			})
 		})
 	}
+}
+
+func TestWorkAfterTheHandlerThatHangsFreesItsKeyAtTheLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const limit = 5 * time.Minute
+		locks := memlock.New()
+		var background sync.WaitGroup
+		defer background.Wait()
+		hang := func(ctx context.Context) error {
+			select {
+			case <-ctx.Done():
+			case <-time.After(24 * time.Hour): // ends the test if the sample has no limit
+			}
+			return ctx.Err()
+		}
+
+		start := time.Now()
+		post(sendReceiptLater(locks, &background, 42, hang), shipPath)
+		synctest.Wait() // The work now holds the key.
+
+		lease, err := locks.Acquire(t.Context(), "order:42", lock.Options{Wait: 2 * limit})
+		require.NoError(t, err)
+		assert.Equal(t, limit, time.Since(start))
+		assert.NoError(t, lease.Release(t.Context()))
+	})
 }
