@@ -19,6 +19,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/once"
@@ -180,8 +181,8 @@ func repeatReport(ctx context.Context, due time.Time, runReport func(context.Con
 	defer cancel()
 	for {
 		err := runReport(ctx, due) // the previous sample
-		if err == nil || errors.Is(err, once.ErrOutcomeUnknown) {
-			return err
+		if err == nil {
+			return nil
 		}
 
 		select {
@@ -245,12 +246,86 @@ func TestBusyPodsRepeatTheNightlyJobUntilItHasAResult(t *testing.T) {
 				var pods sync.WaitGroup
 				for range 3 {
 					pods.Go(func() { assert.ErrorIs(t, repeatReport(t.Context(), due, runReport), c.err) })
+					time.Sleep(time.Second) // so that no pod's last attempt finds the lock busy
 				}
 				pods.Wait()
 				require.Equal(t, c.runs, runs.Load())
 			})
 		})
 	}
+}
+
+func billAccounts(charges *once.Runner, period string, accounts []string, charge func(context.Context, string) (int, error)) func(context.Context) (int, error) {
+	billAll := func(ctx context.Context) (int, error) {
+		var errs []error
+		for _, account := range accounts {
+			_, _, err := once.Do(ctx, charges, keyfuncs.Key(period, account), func(ctx context.Context) (int, error) {
+				return charge(ctx, account)
+			})
+			errs = append(errs, err)
+		}
+		return len(accounts), errors.Join(errs...)
+	}
+	return billAll
+}
+
+// billing is a nightly job that bills the accounts a, b, c and d.
+type billing struct {
+	locks        lock.Locker
+	job, charges *once.Runner
+	faults       map[string]func(context.Context) error // replaces the first charge of an account
+	billed       []string
+}
+
+func newBilling(t *testing.T, locks lock.Locker, faults map[string]func(context.Context) error) *billing {
+	job, err := once.New(locks, "billing", 7*24*time.Hour, once.WithRepeatable())
+	require.NoError(t, err)
+	charges, err := once.New(locks, "charges", 100*24*time.Hour, once.WithObserver(ignoreEvent))
+	require.NoError(t, err)
+	return &billing{locks: locks, job: job, charges: charges, faults: faults}
+}
+
+func (b *billing) charge(ctx context.Context, account string) (int, error) {
+	if fault := b.faults[account]; fault != nil {
+		delete(b.faults, account)
+		return 0, fault(ctx)
+	}
+	b.billed = append(b.billed, account)
+	return 0, nil
+}
+
+func (b *billing) run(ctx context.Context, due time.Time) error {
+	billAll := billAccounts(b.charges, due.UTC().Format(time.DateOnly), []string{"a", "b", "c", "d"}, b.charge)
+	return nightlyReport(ctx, b.locks, b.job, due, time.UTC, billAll)
+}
+
+func TestNightlyJobRetriesOtherAccountsBesideAnUnknownOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		failure := errors.New("the provider is down")
+		b := newBilling(t, memlock.New(), map[string]func(context.Context) error{
+			"b": func(ctx context.Context) error { once.MarkUnknown(ctx); return once.ErrOutcomeUnknown },
+			"c": func(context.Context) error { return failure },
+		})
+
+		require.ErrorIs(t, repeatReport(t.Context(), time.Now(), b.run), once.ErrOutcomeUnknown)
+		assert.Equal(t, []string{"a", "d", "c"}, b.billed)
+	})
+}
+
+// Like a crash, a panic ends both calls of once.Do without a result.
+func TestOnlyTheAccountThatPanickedWaitsForARepair(t *testing.T) {
+	b := newBilling(t, openRedsync(t, redistest.Start(t).Addr()), map[string]func(context.Context) error{
+		"b": func(context.Context) error { panic("bug") },
+	})
+	due := time.Date(2000, time.May, 3, 0, 0, 0, 0, time.UTC)
+
+	require.Panics(t, func() { _ = b.run(t.Context(), due) })
+	require.ErrorIs(t, b.run(t.Context(), due), once.ErrOutcomeUnknown)
+	assert.Equal(t, []string{"a", "c", "d"}, b.billed)
+
+	require.NoError(t, b.charges.AllowRetry(t.Context(), "2000-05-03:b"))
+	require.NoError(t, b.run(t.Context(), due))
+	assert.Equal(t, []string{"a", "c", "d", "b"}, b.billed)
 }
 
 func TestLateRetryOfAScheduledJobKeepsItsPeriod(t *testing.T) {
