@@ -20,7 +20,7 @@ import (
 )
 
 // This file holds the code of middleware.md in docs/reference, the samples for gorilla/mux and ConnectRPC
-// in routers.md, and ignoreDisconnect from guard.md.
+// in routers.md, and a copy of ignoreDisconnect from the Example of package ginlock.
 
 func ignoreDisconnect(c *gin.Context) {
 	c.Request = c.Request.WithContext(context.WithoutCancel(c.Request.Context()))
@@ -55,6 +55,7 @@ func guardSessions(locks lock.Locker, manager *scs.SessionManager, routes http.H
 func withDownloads(manager *scs.SessionManager, token func(*http.Request) string,
 	guarded, authorize func(http.Handler) http.Handler, routes, download http.Handler,
 ) http.Handler {
+	// loadOnly loads the session without saving it.
 	loadOnly := func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			ctx, err := manager.Load(r.Context(), token(r))

@@ -1,7 +1,6 @@
-package docstest_test
+package ginlock_test
 
 import (
-	"context"
 	"fmt"
 	"net"
 	"sync/atomic"
@@ -19,11 +18,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/preset"
 )
 
-// This file runs the section "Senders that do not wait" of docs/reference/guard.md.
-
-func ignoreDisconnect(c *gin.Context) {
-	c.Request = c.Request.WithContext(context.WithoutCancel(c.Request.Context()))
-}
+// This file runs the middleware of Example_ignoreDisconnect.
 
 func TestChatRunsForSendersThatDisconnectImmediately(t *testing.T) {
 	const senders = 20
@@ -44,7 +39,6 @@ func TestChatRunsForSendersThatDisconnectImmediately(t *testing.T) {
 		defer func() { ended <- struct{}{} }()
 		c.Next()
 	}
-	gin.SetMode(gin.TestMode)
 	router := gin.New()
 	router.POST("/chats/:chat", reportEnd, ignoreDisconnect, ginlock.Wrap(guard), answer)
 	server := sitetest.Serve(t, router, false)
