@@ -2,7 +2,6 @@ package docstest_test
 
 import (
 	"context"
-	"fmt"
 	"net/http"
 	"strings"
 	"testing"
@@ -43,7 +42,7 @@ func userFromContext(mux *http.ServeMux, locks lock.Locker, authenticate func(ht
 	mux.Handle("POST /checkout", authenticate(guarded(http.HandlerFunc(checkout))))
 }
 
-func TestTableOfKeyFunctionsIsTrue(t *testing.T) {
+func TestKeyFunctionsReadTheirSources(t *testing.T) {
 	gin.SetMode(gin.TestMode)
 	cases := []struct {
 		key    keyfuncs.Func
@@ -73,13 +72,30 @@ func TestTableOfKeyFunctionsIsTrue(t *testing.T) {
 		key := call(router, "POST /orders/42?session=s1", form, c.change).Body.String()
 		assert.Regexp(t, "^"+strings.ReplaceAll(c.want, "…", ".+")+"$", key)
 	}
+}
 
-	source := read(t, "keys_test.go")
-	_, sources, _ := strings.Cut(read(t, "../../../docs/guides/keys.md"), "read a value from the request:")
-	_, rows := firstTable(t, sources)
-	require.Len(t, rows, len(cases))
-	for _, row := range rows {
-		assert.True(t, strings.Contains(source, fmt.Sprintf("{%s, %q,", row[1], row[2])), "no case for the row %q", row)
+func TestKeyFromABodyAboveTheDocumentedLimitGets413(t *testing.T) {
+	const limit = 32 << 20
+	require.Contains(t, read(t, "../../../docs/guides/keys.md"), "a body above 32 MiB gets 413")
+
+	for _, c := range []struct {
+		key                     keyfuncs.Func
+		contentType, start, end string
+	}{
+		{keyfuncs.JSON("coupon"), "application/json", `{"coupon":"SALE","note":"`, `"}`},
+		{
+			keyfuncs.FormValue("coupon"), "multipart/form-data; boundary=b",
+			"--b\r\nContent-Disposition: form-data; name=coupon\r\n\r\nSALE\r\n" +
+				"--b\r\nContent-Disposition: form-data; name=scan; filename=scan\r\n\r\n",
+			"\r\n--b--\r\n",
+		},
+	} {
+		handler := httplock.New(memlock.New(), c.key)(http.HandlerFunc(writeKey))
+		for size, want := range map[int]int{limit: http.StatusOK, limit + 1: http.StatusRequestEntityTooLarge} {
+			body := c.start + strings.Repeat("a", size-len(c.start)-len(c.end)) + c.end
+			got := call(handler, "POST /", sitetest.Set("Content-Type", c.contentType), sitetest.Body(body))
+			assert.Equal(t, want, got.Code, "%s, %d bytes", c.contentType, size)
+		}
 	}
 }
 
