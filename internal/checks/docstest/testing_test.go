@@ -21,7 +21,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// This file runs the tests of docs/guides/testing.md.
+// This file has the tests that docs/guides/testing.md shows or links to.
 
 // newRouter stands for the reader's service.
 func newRouter(locks lock.Locker, chargeTime time.Duration) http.Handler {
