@@ -1,6 +1,6 @@
 package docstest_test
 
-// This file holds the recipe of docs/guides/idempotency.md, with the imports that the guide shows.
+// This file holds the recipe of docs/guides/idempotency.md.
 
 import (
 	"net/http"

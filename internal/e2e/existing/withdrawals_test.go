@@ -22,7 +22,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// This file checks remedies from the table in "Clients without an Idempotency-Key" of docs/guides/double-clicks.md.
+// This file checks remedies from docs/guides/double-clicks.md and from the comment of preset.DoubleClick.
 // The first case of each test shows the hazard, and the second case shows the remedy.
 
 // withdrawals counts the debits of a handler that takes a second.
