@@ -108,6 +108,7 @@ func TestChatShowsEachFailure(t *testing.T) {
 	}{
 		"budget":    {question: "novel?", shown: shownLowBudget, saved: []string{"novel?"}},
 		"no text":   {question: "down?", shown: shownBusy, saved: []string{"down?"}},
+		"provider":  {question: "unpaid?", shown: shownBusy, saved: []string{"unpaid?"}}, // not shownLowBudget
 		"model":     {question: "fail?", shown: "1: " + shownIncomplete, saved: []string{"fail?", "1: …"}},
 		"save":      {question: "tea?", saveErr: errors.New("disk full"), shown: "1: tea" + shownIncomplete, saved: []string{"tea?"}},
 		"lost lock": {question: "tea?", lost: true, shown: "1: " + shownIncomplete, saved: []string{"tea?"}},
@@ -172,6 +173,21 @@ func TestChatIsBusyWhileItsReleasedKeyIsLocked(t *testing.T) {
 			assert.Equal(t, "1: tea[done]", s.ask(0, "tea?", asBob))
 			return nil
 		}))
+	})
+}
+
+func TestChatRouteReplacesADefaultOfItsGuard(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{model: chatModel{answerTime: 8 * time.Second}}
+		s.startInBubble(t)
+		first := s.startAsking(0, "tea?")
+		time.Sleep(time.Second)
+
+		start := time.Now()
+		got := sitetest.Read(s.send(pod, "", sitetest.Method(http.MethodDelete), sitetest.Path("/chats/1/if-idle")))
+		assert.Equal(t, http.StatusTooManyRequests, got.StatusCode)
+		assert.Less(t, time.Since(start), time.Second)
+		assert.Equal(t, "1: tea[done]", <-first)
 	})
 }
 

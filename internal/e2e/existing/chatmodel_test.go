@@ -22,6 +22,7 @@ import (
 // These questions are special:
 //
 //	down?    gets 503
+//	unpaid?  gets 429 with the code insufficient_quota
 //	fail?    gets only the first part
 //	slow?    gets the second part when finish is closed
 //	essay?   is like slow?, and reserves nearly the whole daily budget
@@ -50,6 +51,12 @@ func (m *chatModel) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	number := m.calls.Add(1)
 	if topic == "down" {
 		w.WriteHeader(http.StatusServiceUnavailable)
+		return
+	}
+	if topic == "unpaid" {
+		w.Header().Set("Content-Type", "application/json")
+		w.WriteHeader(http.StatusTooManyRequests)
+		fmt.Fprint(w, `{"error":{"type":"insufficient_quota","code":"insufficient_quota"}}`)
 		return
 	}
 

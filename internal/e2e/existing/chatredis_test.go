@@ -211,3 +211,25 @@ func TestChatShowsARejectionInTheFormatOfItsRoute(t *testing.T) {
 	}
 	assert.Zero(t, s.model.calls.Load())
 }
+
+func TestChatWithTwoRoutesRunsARetryButNotADuplicate(t *testing.T) {
+	t.Parallel()
+	s := &chatService{}
+	s.startOnRedis(t)
+
+	assert.Equal(t, shownBusy, s.askOnTwoRoutes(0, "down?"))
+	assert.Equal(t, shownBusy, s.askOnTwoRoutes(1, "down?"))
+	require.EqualValues(t, 2, s.model.calls.Load())
+
+	assert.Empty(t, s.ask(0, "slow?", toQuestions, asBob))
+	first := make(chan string, 1)
+	go func() { first <- s.fetchAnswer(0, asBob) }()
+	s.model.awaitCalls(t, 3)
+	assert.Equal(t, shownBusy, s.ask(1, "slow?", toQuestions, asBob))
+
+	close(s.model.finish)
+	assert.Equal(t, "3: slow[done]", <-first)
+	assert.Equal(t, shownBusy, s.fetchAnswer(1, asBob))
+	assert.Equal(t, []string{"slow?", "3: slow"}, s.messages("bob"))
+	assert.EqualValues(t, 3, s.model.calls.Load())
+}

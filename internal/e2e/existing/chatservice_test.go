@@ -55,6 +55,10 @@ func (c storedChat) endsWithQuestion() bool {
 	return len(c.messages) > 0 && strings.HasSuffix(c.messages[len(c.messages)-1], "?")
 }
 
+func (c storedChat) endsWith(question string) bool {
+	return c.endsWithQuestion() && c.messages[len(c.messages)-1] == question
+}
+
 // A chatHistory is a chat's messages, up to the question that the model must answer.
 type chatHistory struct {
 	chat     string
@@ -86,9 +90,7 @@ func (s *chatService) saveQuestion(c *gin.Context) (history chatHistory, ok bool
 		}
 	case "answer": // postQuestion has saved the question.
 	default:
-		question := questionOf(c)
-		isLast := chat.endsWithQuestion() && chat.messages[len(chat.messages)-1] == question
-		if !isLast {
+		if question := questionOf(c); !chat.endsWith(question) {
 			chat.messages = append(chat.messages, question)
 			s.save(chatOf(c), chat.messages...)
 		}
@@ -163,11 +165,15 @@ func (s *chatService) saveAnswer(ctx context.Context, history chatHistory, text 
 
 func (s *chatService) postQuestion(c *gin.Context) {
 	chat := s.load(chatOf(c))
-	if chat.endsWithQuestion() && time.Since(chat.changed) < 5*time.Second {
+	question := questionOf(c)
+	switch {
+	case chat.endsWith(question):
+		s.save(chatOf(c), chat.messages...) // renews the time
+	case chat.endsWithQuestion() && time.Since(chat.changed) < 5*time.Second:
 		c.JSON(http.StatusConflict, gin.H{"type": "error", "text": "Another question is open."})
-		return
+	default:
+		s.save(chatOf(c), append(chat.messages, question)...)
 	}
-	s.save(chatOf(c), append(chat.messages, questionOf(c))...)
 }
 
 func (s *chatService) deleteChat(c *gin.Context) {

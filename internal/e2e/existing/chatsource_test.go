@@ -13,6 +13,7 @@ import (
 	"github.com/reqlock/reqlock/internal/e2e/chromium"
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/middleware/quota"
 )
 
 // These tests cover the section "Rare pages" of existing-chat.md.
@@ -29,13 +30,99 @@ func TestChatWithTwoRoutesAnswersEachQuestion(t *testing.T) {
 
 		first := s.startAsking(0, "", get...)
 		time.Sleep(time.Second)
-		s.ask(pod, "milk?", post)
-		assert.Equal(t, "2: milk[done]", s.ask(pod, "", get...))
+		assert.Equal(t, shownBusy, s.ask(pod, "milk?", post))
 		assert.Equal(t, "1: tea[done]", <-first)
+		assert.Equal(t, "2: milk[done]", s.askOnTwoRoutes(pod, "milk?"))
 		assert.Equal(t, []string{"tea?", "1: tea", "milk?", "2: milk"}, s.messages("ann"))
 
 		assert.Equal(t, "[error]The chat cannot answer now.", s.ask(pod, "", get...), "no question is open")
 		assert.EqualValues(t, 2, s.model.calls.Load())
+	})
+}
+
+var toQuestions = sitetest.Path("/chats/1/questions")
+
+// askOnTwoRoutes posts a question, and fetches the answer unless the POST has failed. changes apply to the GET.
+func (s *chatService) askOnTwoRoutes(pod int, question string, changes ...sitetest.Change) (shown string) {
+	if failure := s.ask(pod, question, toQuestions); failure != "" {
+		return failure
+	}
+	return s.fetchAnswer(pod, changes...)
+}
+
+func (s *chatService) fetchAnswer(pod int, changes ...sitetest.Change) (shown string) {
+	return s.ask(pod, "", append(changes, sitetest.Method(http.MethodGet), sitetest.Path("/chats/1/answer"))...)
+}
+
+func TestChatWithTwoRoutesCallsTheModelOnceForARepeatedQuestion(t *testing.T) {
+	for name, firstWaits := range map[string]time.Duration{"double click": time.Minute, "reload": 200 * time.Millisecond} {
+		t.Run(name, func(t *testing.T) {
+			onEachPod(t, func(t *testing.T, pod int) {
+				s := &chatService{model: chatModel{answerTime: 2 * time.Second}}
+				s.startInBubble(t)
+
+				drop := dropAfter(t, firstWaits)
+				s.background.Go(func() { s.askOnTwoRoutes(0, "tea?", drop) })
+				time.Sleep(300 * time.Millisecond)
+				assert.Equal(t, shownBusy, s.ask(pod, "tea?", toQuestions))
+				assert.Equal(t, shownBusy, s.fetchAnswer(pod), "a page may ignore the POST's status")
+
+				assert.Equal(t, []string{"tea?", "1: tea"}, s.messages("ann"))
+				assert.EqualValues(t, 1, s.model.calls.Load())
+			})
+		})
+	}
+}
+
+func TestChatWithTwoRoutesCallsTheModelOnceIfBothPostsComeFirst(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{model: chatModel{answerTime: 2 * time.Second}}
+		s.startInBubble(t)
+		s.ask(0, "tea?", toQuestions)
+		s.ask(pod, "tea?", toQuestions)
+
+		shown := make(chan string, 1)
+		go func() { shown <- s.fetchAnswer(0) }()
+		assert.ElementsMatch(t, []string{"1: tea[done]", shownBusy}, []string{s.fetchAnswer(pod), <-shown})
+		assert.Equal(t, []string{"tea?", "1: tea"}, s.messages("ann"))
+		assert.EqualValues(t, 1, s.model.calls.Load())
+	})
+}
+
+func TestChatWithTwoRoutesRunsAnImmediateRetry(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{}
+		s.startInBubble(t)
+
+		assert.Equal(t, shownBusy, s.askOnTwoRoutes(0, "down?"))
+		assert.Equal(t, shownBusy, s.askOnTwoRoutes(pod, "down?"))
+		assert.EqualValues(t, 2, s.model.calls.Load())
+		assert.Equal(t, []string{"down?"}, s.messages("ann"))
+
+		bob := quota.Account{Scope: "user", Subject: "bob"}
+		require.NoError(t, s.budget.Adjust(t.Context(), bob, dailyTokens, 199_500))
+		s.ask(0, "tea?", toQuestions, asBob)
+		assert.Equal(t, shownLowBudget, s.fetchAnswer(0, asBob))
+
+		require.NoError(t, s.budget.Adjust(t.Context(), bob, dailyTokens, -199_500))
+		assert.Empty(t, s.ask(pod, "tea?", toQuestions, asBob))
+		assert.Equal(t, "3: tea[done]", s.fetchAnswer(pod, asBob))
+		assert.Equal(t, []string{"tea?", "3: tea"}, s.messages("bob"))
+	})
+}
+
+func TestChatWithTwoRoutesKeepsAnotherTabOutOfARetry(t *testing.T) {
+	onEachPod(t, func(t *testing.T, pod int) {
+		s := &chatService{}
+		s.startInBubble(t)
+		s.askOnTwoRoutes(0, "down?")
+		time.Sleep(time.Minute)
+
+		assert.Empty(t, s.ask(0, "down?", toQuestions))
+		assert.Equal(t, "[error]Another question is open.", s.askOnTwoRoutes(pod, "milk?"))
+
+		time.Sleep(5 * time.Second)
+		assert.Equal(t, "2: milk[done]", s.askOnTwoRoutes(pod, "milk?"), "an abandoned question does not block the chat")
 	})
 }
 
@@ -67,8 +154,9 @@ func TestChatWithTwoRoutesContinuesAfterADisconnect(t *testing.T) {
 
 			s.ask(0, "tea?", post)
 			s.ask(0, "", get, answer, dropAfter(t, time.Second))
-			s.ask(1, "milk?", post)
-			assert.Equal(t, "2: milk[done]", s.ask(1, "", get, answer))
+			assert.Equal(t, shownBusy, s.ask(1, "milk?", post), "the answer continues")
+			time.Sleep(8 * time.Second)
+			assert.Equal(t, "2: milk[done]", s.askOnTwoRoutes(1, "milk?"))
 			assert.Equal(t, []string{"tea?", saved, "milk?", "2: milk"}, s.messages("ann"))
 		})
 	}
