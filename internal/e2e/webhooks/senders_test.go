@@ -116,9 +116,9 @@ func senders(t *testing.T, locks lock.Locker) []sender {
 		}),
 	}, {
 		name: "WooCommerce", timeout: time.Minute,
-		eventID: keyfuncs.Join(keyfuncs.Header("X-WC-Webhook-Topic"), keyfuncs.Hash(keyfuncs.Header("X-WC-Webhook-Signature"))),
+		eventID: keyfuncs.Join(keyfuncs.Header("X-WC-Webhook-Topic"), keyfuncs.Header("X-WC-Webhook-Delivery-ID"), keyfuncs.Hash(keyfuncs.Header("X-WC-Webhook-Signature"))),
 		options: options(middleware.WithFallback(memlock.New()), middleware.WithDetach(time.Minute)),
-		events: each(jsonType+"X-WC-Webhook-Delivery-ID: second-{n}\nX-WC-Webhook-Topic: order.{v}",
+		events: each(jsonType+"X-WC-Webhook-Delivery-ID: one-second\nX-WC-Webhook-Topic: order.{v}",
 			"created\n\n"+`{"id":1}`, "created\n\n"+`{"id":2}`, "updated\n\n"+`{"id":2}`, "updated\n\n"+`{"id":2,"status":"completed"}`),
 		sign: inHeader("X-WC-Webhook-Signature", func(_ http.Header, body string) string { return b64(mac(sha256.New, body)) }),
 	}, {
@@ -209,6 +209,51 @@ func TestEachEventOfASenderRunsUntilItSucceeds(t *testing.T) {
 			}
 		})
 	}
+}
+
+// WooCommerce's deletions of one product have equal bodies, and so equal signatures.
+func TestWooCommerceEventsWithEqualBodies(t *testing.T) {
+	locks := sitetest.OpenLocks(t, redistest.Start(t))
+	all := senders(t, locks)
+	woo := all[slices.IndexFunc(all, func(s sender) bool { return s.name == "WooCommerce" })]
+
+	var topics []string // of the deliveries that ran
+	handle := func(w http.ResponseWriter, r *http.Request) {
+		topics = append(topics, r.Header.Get("X-WC-Webhook-Topic"))
+		w.WriteHeader(http.StatusNoContent)
+	}
+	pod := woo.receiver(t, locks, handle)
+	deliver := func(t *testing.T, pod http.Handler, topic, second string) {
+		event := jsonType + "X-WC-Webhook-Delivery-ID: second-{n}\nX-WC-Webhook-Topic: " + topic + "\n\n" + `{"id":42}`
+		require.Equal(t, http.StatusNoContent, woo.deliver(pod, event, second, true).Code)
+	}
+
+	t.Run("a second deletion runs", func(t *testing.T) {
+		topics = nil
+		deliver(t, pod, "product.deleted", "1")
+		deliver(t, pod, "product.restored", "2")
+		deliver(t, pod, "product.deleted", "3")
+		require.Equal(t, []string{"product.deleted", "product.restored", "product.deleted"}, topics)
+	})
+
+	t.Run("a duplicate within one second gets a replay", func(t *testing.T) {
+		topics = nil
+		deliver(t, pod, "order.deleted", "4")
+		deliver(t, pod, "order.deleted", "4")
+		require.Len(t, topics, 1)
+	})
+
+	t.Run("a duplicate runs once for each key in a rolling upgrade", func(t *testing.T) {
+		released := woo
+		released.eventID = keyfuncs.Join(keyfuncs.Header("X-WC-Webhook-Topic"), keyfuncs.Hash(keyfuncs.Header("X-WC-Webhook-Signature")))
+		oldPod := released.receiver(t, locks, handle)
+
+		topics = nil
+		for _, pod := range []http.Handler{oldPod, pod, oldPod, pod} {
+			deliver(t, pod, "coupon.deleted", "5")
+		}
+		require.Len(t, topics, 2)
+	})
 }
 
 // A sender that retries must get its 503 in time. For any other sender, the handler must run.
