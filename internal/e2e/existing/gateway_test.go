@@ -70,11 +70,14 @@ func TestGatewayChargesWithoutALock(t *testing.T) {
 		assert.Contains(t, sitetest.Read(response, nil).Text, fakemodel.LastText)
 	}
 
-	assert.Equal(t, http.StatusTooManyRequests, sitetest.Read(start("c"), nil).StatusCode)
+	denied := sitetest.Read(start("c"), nil)
+	assert.Equal(t, http.StatusTooManyRequests, denied.StatusCode)
+	assert.Contains(t, denied.Text, `"reason":"insufficient_quota"`)
 	assert.EqualValues(t, 2, calls.Load())
 }
 
 func TestGatewayPassesOnlyNamedHeadersAndRoutes(t *testing.T) {
+	const providerError = `{"error":{"code":"insufficient_quota"}}` // no reason, unlike the budget's denial
 	gateway := startGateway(t, func(w http.ResponseWriter, r *http.Request) {
 		assert.Equal(t, "Bearer provider-key", r.Header.Get("Authorization"))
 		assert.NotContains(t, fmt.Sprint(r.URL, r.Header), "private")
@@ -84,6 +87,7 @@ func TestGatewayPassesOnlyNamedHeadersAndRoutes(t *testing.T) {
 		}
 		w.Header().Set("Retry-After", "7")
 		w.WriteHeader(http.StatusTooManyRequests)
+		_, _ = io.WriteString(w, providerError)
 	})
 	post := func(path string) sitetest.Answer {
 		answer := sitetest.Post(gateway.Client(), gateway.URL+path, jsonBody, sitetest.Body(fakemodel.Chat.Request),
@@ -93,6 +97,7 @@ func TestGatewayPassesOnlyNamedHeadersAndRoutes(t *testing.T) {
 	}
 
 	answer := post("/v1/chat/completions?access_token=private")
+	assert.Equal(t, providerError, answer.Text)
 	assert.Equal(t, "7", answer.Header.Get("Retry-After"))
 	assert.NotContains(t, fmt.Sprint(answer.Header), "private")
 
