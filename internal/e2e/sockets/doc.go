@@ -1,2 +1,3 @@
-// Package sockets tests the code of docs/guides/sockets.md, with two pods, two users and a mock model.
+// Package sockets tests examples/sockets as two processes on real Redis, with a mock model and a mock of Telegram.
+// The tests of its page and of its guide's commands are in package guides.
 package sockets

@@ -1,263 +1,238 @@
 package sockets_test
 
 import (
-	"context"
 	"net/http"
+	"strconv"
+	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-
-	"github.com/reqlock/reqlock/internal/testkit/sitetest"
-	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 func TestOnlyAResendGetsAnEarlierAnswer(t *testing.T) {
-	a, b := startOnRedis(t)
-	ann, annOnB, bob := a.connect(t, "ann"), b.connect(t, "ann"), b.connect(t, "bob")
+	s, a, b := start(t)
+	ann, annOnB, bob := a.connect("ann"), b.connect("ann"), b.connect("bob")
 
 	assert.Equal(t, "[done]1: tea", ann.ask(question("m1", "tea?")))
 	assert.Equal(t, "[done]1: tea", annOnB.ask(question("m1", "tea?")), "a resend")
 	assert.Equal(t, "[done]2: tea", bob.ask(question("m1", "tea?")), "another user")
 	assert.Equal(t, "[done]3: tea", annOnB.ask(question("m2", "tea?")), "another ID")
 	assert.Equal(t, "[done]4: milk", annOnB.ask(question("m1", "milk?")), "another text")
+	assert.Equal(t, []string{"tea?", "1: tea", "tea?", "3: tea", "milk?"}, s.model.lastPrompt())
 	assert.Equal(t, "[done]5: tea", annOnB.ask(message{Chat: "2", ID: "m1", Text: "tea?"}), "another chat")
 
-	assert.Len(t, app.modelCalls(), 5)
-	assert.Equal(t, []string{"tea?", "1: tea", "tea?", "3: tea", "milk?", "4: milk"}, app.history("ann/1"))
-	assert.Equal(t, 4*tokensPerAnswer, a.usedTokens(t, "ann"))
-	assert.Equal(t, tokensPerAnswer, a.usedTokens(t, "bob"))
-}
+	assert.Equal(t, []string{"tea? [done]1: tea", "tea? [done]3: tea", "milk? [done]4: milk"}, a.history("ann", "1"))
+	assert.Equal(t, 4*tokensPerAnswer, s.usedTokens("ann"))
+	assert.Equal(t, tokensPerAnswer, s.usedTokens("bob"))
 
-func TestEmptyTextGetsItsOwnAnswer(t *testing.T) {
-	a, b := startOnRedis(t)
-	ann, bob := a.connect(t, "ann"), b.connect(t, "bob")
-
-	assert.Equal(t, "[done]1: ", ann.ask(question("m1", "")))
-	assert.Equal(t, "[done]2: ", bob.ask(question("m1", "")))
-	assert.Equal(t, "[done]3: ", ann.ask(question("m2", "")))
-	assert.Equal(t, "[done]1: ", ann.ask(question("m1", "")))
-	assert.Len(t, app.modelCalls(), 3)
+	assert.Equal(t, "[done]6: ", ann.ask(question("m3", "")), "an empty text")
+	assert.Equal(t, "[done]7: ", bob.ask(question("m3", "")))
+	assert.Equal(t, "[done]6: ", ann.ask(question("m3", "")))
 }
 
 // These messages must not get "busy", because the page would resend them forever.
 func TestInvalidMessageFailsWithoutAModelCall(t *testing.T) {
-	a, b := startOnRedis(t)
-	ann := a.connect(t, "ann")
+	s, a, _ := start(t)
+	ann := a.connect("ann")
 
 	assert.Equal(t, "[failed]", ann.ask(question("", "tea?")), "no ID")
 	assert.Equal(t, "[failed]", ann.ask(message{ID: "m1", Text: "tea?"}), "no chat")
-	assert.Equal(t, "[failed]", b.connect(t, "").ask(question("m1", "tea?")), "no user")
-	assert.Equal(t, "[failed]", ann.ask(message{Chat: "foreign", ID: "m1", Text: "tea?"}), "another user's chat")
-	assert.Empty(t, app.modelCalls())
+	assert.Equal(t, "[failed]", ann.ask(message{Chat: strings.Repeat("1", 5000), ID: "d1", Delete: true}), "a long chat")
+	assert.Equal(t, "[failed]", ann.ask(question("m1", strings.Repeat("a", 30_001))), "a long question")
+	assert.Empty(t, s.model.calls())
+	assert.Empty(t, a.history("ann", "1"))
 
 	ann.send(message{Stop: true})
 	assert.Equal(t, "[done]1: tea", ann.ask(question("m1", "tea?")), "after a Stop without a chat")
 }
 
-func TestClientCannotChooseItsUser(t *testing.T) {
-	a, b := startOnRedis(t)
-	require.Equal(t, "[done]1: tea", a.connect(t, "ann").ask(question("m1", "tea?")))
+func TestUserCannotReadStopOrDeleteAnothersChat(t *testing.T) {
+	s, a, _ := start(t)
+	ann, bob := a.connect("ann"), a.connect("bob")
+	require.Equal(t, "[done]1: tea", ann.ask(question("m1", "tea?")))
+	ann.start(question("m2", "slow?"))
 
-	bob := b.connect(t, "bob")
+	assert.Empty(t, a.history("bob", "1"))
+	assert.Equal(t, http.StatusUnauthorized, a.get("nobody", "/chats/1").StatusCode)
+
 	require.NoError(t, bob.WriteJSON(map[string]string{"user": "ann", "chat": "1", "id": "m1", "text": "tea?"}))
-	assert.Equal(t, "[done]2: tea", bob.last().String())
+	assert.Equal(t, "[done]3: tea", bob.last().String())
+	assert.Equal(t, []string{"tea?"}, s.model.lastPrompt())
+
+	bob.send(stop)
+	assert.Equal(t, "[deleted]", bob.ask(deletion))
+	s.model.release()
+	assert.Equal(t, "[done]2: slow", ann.last().String())
+	assert.Len(t, a.history("ann", "1"), 2)
 }
 
 func TestResendOfAFailedMessageDoesNotPayAgain(t *testing.T) {
-	for text, want := range map[string]struct {
-		last    string
-		history []string
-		calls   int
-	}{
-		"cut?":     {"[failed]1: ", []string{"cut?", "1: …"}, 1},
-		"hang?":    {"[failed]1: ", []string{"hang?", "1: …"}, 1},
-		"panic?":   {"[failed]", []string{"panic?"}, 1},
-		"unsaved?": {"[failed]1: unsaved", []string{"unsaved?"}, 1},
-		"novel?":   {"[limit]", []string{"novel?"}, 0},
-	} {
-		t.Run(text, func(t *testing.T) {
-			inBubble(t, time.Second, func(t *testing.T, a, b *pod) {
-				ann := a.connect(t, "ann")
-				assert.Equal(t, want.last, ann.ask(question("m1", text)))
-				assert.Equal(t, want.last, b.connect(t, "ann").ask(question("m1", text)))
-				assert.Len(t, app.modelCalls(), want.calls)
-				assert.Equal(t, want.history, app.history("ann/1"))
+	s, a, b := start(t)
+	ann, annOnB := a.connect("ann"), b.connect("ann")
 
-				assert.Contains(t, ann.ask(question("m2", "tea?")), "[done]", "the same socket and chat")
-				assert.Contains(t, a.connect(t, "bob").ask(question("m1", "tea?")), "[done]")
-			})
-		})
+	for _, step := range []struct{ text, want string }{
+		{"cut?", "[failed]1: "},
+		{"endless?", "[failed]2: endless"},
+		{"broke?", "[failed]"}, // The provider's 429 is not the user's limit.
+	} {
+		assert.Equal(t, step.want, ann.ask(question("m1", step.text)))
+		assert.Equal(t, step.want, annOnB.ask(question("m1", step.text)))
 	}
+	assert.Equal(t, []string{"cut?", "endless?", "broke?"}, s.model.calls())
+
+	assert.Equal(t, "[failed]", ann.ask(question("m2", "broke?")))
+	assert.Equal(t, []string{"cut? [failed]1: ", "endless? [failed]2: endless", "broke? [failed]"}, a.history("ann", "1"))
+
+	assert.Equal(t, "[done]5: tea", ann.ask(question("m3", "tea?")))
+	assert.NotContains(t, s.model.lastPrompt(), "broke?")
+}
+
+func TestCallThatExceedsTheBudgetGetsLimit(t *testing.T) {
+	s, a, _ := start(t)
+	ann := a.connect("ann")
+	require.Equal(t, "[done]1: thrifty", ann.ask(question("m1", "thrifty?")))
+
+	assert.Equal(t, "[limit]", ann.ask(question("m2", "tea?")))
+	assert.Equal(t, "[done]1: thrifty", ann.ask(question("m1", "thrifty?")), "A resend needs no budget.")
+	assert.Equal(t, []string{"thrifty? [done]1: thrifty", "tea? [limit]"}, a.history("ann", "1"))
+	assert.Len(t, s.model.calls(), 1)
+}
+
+func TestLongChatKeepsItsPromptAndHistoryBounded(t *testing.T) {
+	s, a, _ := start(t)
+	ann := a.connect("ann")
+	for i := range 52 {
+		require.Contains(t, ann.ask(question(strconv.Itoa(i), strings.Repeat("a", 1000))), "[done]")
+	}
+
+	assert.Len(t, a.history("ann", "1"), 50)
+	assert.Len(t, s.model.lastPrompt(), 2*11+1, "Eleven turns fit into 24,000 bytes.")
 }
 
 func TestResendAfterADisconnectGetsTheWholeAnswer(t *testing.T) {
-	inBubble(t, 30*time.Second, func(t *testing.T, a, b *pod) {
-		first := a.connect(t, "ann")
-		first.start(question("m1", "tea?"))
-		first.Close()
+	s, a, b := start(t)
+	first := a.connect("ann")
+	first.start(question("m1", "slow?"))
+	first.Close()
 
-		second := b.connect(t, "ann")
-		assert.Equal(t, "[busy]", second.ask(question("m1", "tea?")))
-		assert.Equal(t, "[done]1: tea", second.askUntilAnswered(question("m1", "tea?")))
-		assert.Equal(t, []string{"tea?"}, app.modelCalls())
-	})
+	second := b.connect("ann")
+	assert.Equal(t, "[busy]", second.ask(question("m1", "slow?")))
+	s.model.release()
+	assert.Equal(t, "[done]1: slow", second.ask(question("m1", "slow?")))
+	assert.Len(t, s.model.calls(), 1)
 }
 
 func TestResendAndStopMakeOneCall(t *testing.T) {
-	for _, samePod := range []bool{true, false} {
-		inBubble(t, 30*time.Second, func(t *testing.T, a, b *pod) {
-			delay := 10 * time.Second / 3 // until the next renewal
-			if samePod {
-				b, delay = a, 0
-			}
-			first, bob := a.connect(t, "ann"), a.connect(t, "bob")
-			first.start(question("m1", "tea?"))
-			bob.start(question("m1", "milk?"))
-			first.Close()
+	s, a, b := start(t)
+	for i, other := range []*pod{a, b} {
+		m := question(strconv.Itoa(i), "slow?")
+		first := a.connect("ann")
+		first.start(m)
+		first.Close()
 
-			second := b.connect(t, "ann")
-			second.send(question("m1", "tea?"))
-			synctest.Wait()
-			clicked := time.Now()
-			second.send(stop)
-			assert.Equal(t, "[stopped]1: ", second.last().String())
-			assert.LessOrEqual(t, time.Since(clicked), delay)
-
-			assert.Equal(t, "[done]2: milk", bob.last().String())
-			assert.Equal(t, []string{"tea?", "milk?"}, app.modelCalls())
-			assert.Equal(t, []string{"tea?", "1: …"}, app.history("ann/1"))
-		})
+		second := other.connect("ann")
+		second.send(m)
+		second.send(stop)
+		require.Equal(t, "[stopped]"+strconv.Itoa(i+1)+": ", second.last().String())
 	}
+	assert.Equal(t, []string{"slow? [stopped]1: ", "slow? [stopped]2: "}, a.history("ann", "1"))
+	assert.Len(t, s.model.calls(), 2)
 }
 
-// A Stop can arrive between the chat's lock and the read of the record.
+// With a distant Redis, a Stop can arrive between any two steps of a message.
 func TestEarlyStopFailsNoMessage(t *testing.T) {
-	inBubble(t, 0, func(t *testing.T, a, b *pod) {
-		require.Equal(t, "[done]1: tea", a.connect(t, "ann").ask(question("m1", "tea?")))
+	s, a, _ := start(t)
+	a.link.Delay(10 * time.Millisecond)
+	ann, stopper := a.connect("ann"), a.connect("ann")
 
-		stopped, cancel := context.WithCancelCause(t.Context())
-		cancel(lock.ErrInterrupted)
-		for id, want := range map[string]string{"m1": "[done]1: tea", "m2": "[busy]"} {
-			m := message{User: "ann", Chat: "1", ID: id, Text: "tea?"}
-			assert.Equal(t, want, b.answerOnce(stopped, m, func(reply) {}).String())
-		}
-		assert.Len(t, app.modelCalls(), 1)
-	})
-}
+	const count = 12
+	for i := range count {
+		m := question(strconv.Itoa(i), strconv.Itoa(i)+"?")
+		ann.send(m)
+		time.Sleep(time.Duration(i) * 15 * time.Millisecond)
+		stopper.send(stop)
+		assert.Contains(t, []string{"busy", "stopped", "done"}, ann.last().Kind)
+		assert.Regexp(t, `^\[(stopped|done)]`, ann.askUntilAnswered(m))
+	}
 
-// The pod would renew a reservation that is never settled.
-func TestAnsweredMessageCausesNoMoreCommands(t *testing.T) {
-	inBubble(t, 0, func(t *testing.T, a, _ *pod) {
-		require.Equal(t, "[done]1: tea", a.connect(t, "ann").ask(question("m1", "tea?")))
-		time.Sleep(time.Minute)
-
-		before := a.store.CommandCount()
-		time.Sleep(time.Minute)
-		assert.Equal(t, before, a.store.CommandCount())
-	})
+	calls := map[string]int{}
+	for _, text := range s.model.calls() {
+		calls[text]++
+		assert.Equal(t, 1, calls[text], text)
+	}
 }
 
 func TestResendDuringAnOutageDoesNotPayAgain(t *testing.T) {
-	// With a delay, the outage can also begin between the chat's lock and the read of the record.
-	for begins := time.Duration(0); begins < 200*time.Millisecond; begins += 50 * time.Millisecond {
-		inBubble(t, 0, func(t *testing.T, a, b *pod) {
-			ann, bob := b.connect(t, "ann"), b.connect(t, "bob")
-			require.Equal(t, "[done]1: tea", a.connect(t, "ann").ask(question("m1", "tea?")))
-			require.Equal(t, "[done]2: milk", bob.ask(question("m1", "milk?")))
-			synctest.Wait()
+	s, a, b := start(t)
+	require.Equal(t, "[done]1: tea", a.connect("ann").ask(question("m1", "tea?")))
 
-			b.redis.Delay(60*time.Millisecond, 60*time.Millisecond)
-			ann.send(question("m1", "tea?"))
-			time.Sleep(begins)
-			b.redis.HoldRequests()
-			assert.Equal(t, "[busy]", ann.last().String(), begins)
-			assert.Equal(t, "[busy]", bob.ask(question("m2", "rice?")))
+	ann := b.connect("ann")
+	b.link.BlackHole(true)
+	assert.Equal(t, "[busy]", ann.ask(question("m1", "tea?")))
+	assert.Equal(t, "[busy]", ann.ask(question("m2", "rice?")))
+	assert.Equal(t, "[busy]", ann.ask(deletion))
 
-			b.redis.Delay(0, 0)
-			b.redis.Resume()
-			assert.Equal(t, "[done]1: tea", ann.askUntilAnswered(question("m1", "tea?")))
-			assert.Equal(t, "[done]3: rice", bob.askUntilAnswered(question("m2", "rice?")))
-			assert.Len(t, app.modelCalls(), 3)
-			assert.Equal(t, tokensPerAnswer, a.usedTokens(t, "ann"))
-		})
-	}
+	b.link.BlackHole(false)
+	assert.Equal(t, "[done]1: tea", ann.askUntilAnswered(question("m1", "tea?")))
+	assert.Equal(t, "[done]2: rice", ann.askUntilAnswered(question("m2", "rice?")))
+	assert.Equal(t, 2*tokensPerAnswer, s.usedTokens("ann"))
 }
 
 func TestAnswerIsNotSavedAfterItsLockIsLost(t *testing.T) {
-	inBubble(t, 30*time.Second, func(t *testing.T, a, b *pod) {
-		ann := a.connect(t, "ann")
-		ann.start(question("m1", "tea?"))
-		synctest.Wait()
-		a.redis.Refuse()
-		a.redis.Cut()
-		began := time.Now()
+	s, a, b := start(t)
+	ann := a.connect("ann")
+	ann.start(question("m1", "slow?"))
 
-		assert.Equal(t, "[failed]1: ", ann.last().String())
-		assert.LessOrEqual(t, time.Since(began), 10*time.Second)
+	for _, key := range s.redis.Keys("reqlock:*:lock") {
+		require.NoError(t, s.redis.Client().Del(t.Context(), key).Err())
+	}
+	assert.Equal(t, "[done]2: milk", b.connect("ann").ask(question("m2", "milk?")))
 
-		// Pod a cannot store its reply, as after a crash.
-		annOnB := b.connect(t, "ann")
-		assert.Equal(t, "[failed]", annOnB.askUntilAnswered(question("m1", "tea?")))
-		assert.InDelta(t, 15, time.Since(began).Seconds(), 2)
-		assert.Equal(t, "[done]2: milk", annOnB.ask(question("m2", "milk?")))
-		assert.Equal(t, []string{"tea?", "milk?", "2: milk"}, app.history("ann/1"))
-		a.redis.Resume()
-	})
+	assert.Equal(t, "[failed]1: ", ann.last().String())
+	assert.Equal(t, []string{"slow? []", "milk? [done]2: milk"}, b.history("ann", "1"))
 }
 
-func TestSocketAndHTTPWaitForEachOther(t *testing.T) {
-	inBubble(t, 4*time.Second, func(t *testing.T, a, b *pod) {
-		ann := a.connect(t, "ann")
-		began := time.Now()
-		ann.start(question("m1", "tea?"))
+func TestResendAfterACrashDoesNotPayAgain(t *testing.T) {
+	s, a, b := start(t)
+	a.connect("ann").start(question("m1", "slow?"))
+	a.Kill()
 
-		overHTTP := make(chan string, 1)
-		go func() { overHTTP <- b.post("ann", "milk?").Text }()
-		assert.Equal(t, "[done]2: rice", b.post("bob", "rice?").Text)
-		assert.Equal(t, 4*time.Second, time.Since(began), "another user does not wait")
-		assert.Equal(t, "[done]1: tea", ann.last().String())
-
-		time.Sleep(time.Second)
-		assert.Equal(t, "[done]4: soup", ann.ask(question("m2", "soup?")))
-		assert.Equal(t, "[done]3: milk", <-overHTTP)
-		assert.Equal(t, []string{"tea?", "1: tea", "milk?", "3: milk", "soup?", "4: soup"}, app.history("ann/1"))
-		assert.Equal(t, 3*tokensPerAnswer, a.usedTokens(t, "ann"))
-	})
+	ann := b.connect("ann")
+	assert.Equal(t, "[failed]", ann.askUntilAnswered(question("m1", "slow?")))
+	assert.Equal(t, "[done]2: milk", ann.ask(question("m2", "milk?")))
+	assert.Equal(t, []string{"slow?", "milk?"}, s.model.calls())
 }
 
-func TestDeletionOverHTTPStopsASocketsAnswer(t *testing.T) {
-	inBubble(t, time.Minute, func(t *testing.T, a, b *pod) {
-		ann := a.connect(t, "ann")
-		ann.start(question("m1", "tea?"))
+func TestAnswerThatIsNotSavedFails(t *testing.T) {
+	s, a, _ := start(t)
+	ann := a.connect("ann")
+	ann.start(question("m1", "slow?"))
 
-		assert.Equal(t, http.StatusNoContent, b.request("ann", "/chats/1", sitetest.Method(http.MethodDelete)).StatusCode)
-		assert.Equal(t, "[stopped]1: ", ann.last().String())
-	})
+	// Redis now refuses the history, and still serves reqlock.
+	require.NoError(t, s.redis.Client().Do(t.Context(), "ACL", "SETUSER", "default", "resetkeys", "~reqlock:*").Err())
+	s.model.release()
+	assert.Equal(t, "[failed]1: slow", ann.last().String())
+	assert.Equal(t, "[failed]1: slow", ann.ask(question("m1", "slow?")))
+	assert.Equal(t, "[failed]", ann.ask(question("m2", "tea?")))
+	assert.Equal(t, "[failed]", ann.ask(deletion))
+	assert.Len(t, s.model.calls(), 1)
 }
 
-func TestSocketAndHTTPShareOneBudget(t *testing.T) {
-	inBubble(t, 0, func(t *testing.T, a, b *pod) {
-		ann, bob := a.connect(t, "ann"), a.connect(t, "bob")
+func TestDeletionOutlastsTheMessagesThatWait(t *testing.T) {
+	s, a, b := start(t)
+	ann := a.connect("ann")
+	ann.start(question("m1", "slow?"))
+	b.connect("ann").send(question("m2", "slower?"))
+	s.awaitWaiters(1)
 
-		require.Equal(t, "[done]1: costly", ann.ask(question("m1", "costly?")))
-		assert.Equal(t, http.StatusTooManyRequests, b.post("ann", "tea?").StatusCode)
-		assert.Equal(t, "[done]1: costly", ann.ask(question("m1", "costly?")), "A resend needs no budget.")
+	annOnB := b.connect("ann")
+	assert.Equal(t, "[deleted]", annOnB.ask(deletion))
+	assert.Equal(t, "[stopped]1: ", ann.last().String())
+	assert.Equal(t, "[deleted]", annOnB.ask(deletion), "a resend")
 
-		require.Equal(t, "[done]2: costly", b.post("bob", "costly?").Text)
-		assert.Equal(t, "[limit]", bob.ask(question("m1", "tea?")))
-		assert.Equal(t, []string{"costly?", "2: costly"}, app.history("bob/1"))
-		assert.Len(t, app.modelCalls(), 2)
-	})
-}
-
-func TestReplyThatIsTooLargeToStoreFails(t *testing.T) {
-	a, b := startOnRedis(t)
-
-	assert.Equal(t, "[failed]", a.connect(t, "ann").ask(question("m1", "huge?")))
-	assert.Equal(t, "[failed]", b.connect(t, "ann").ask(question("m1", "huge?")))
-	assert.Len(t, app.modelCalls(), 1)
-	assert.Equal(t, 2, len(app.history("ann/1")), "The answer is saved.")
+	assert.Equal(t, "[failed]", ann.ask(question("m3", "late?")))
+	assert.NotContains(t, s.model.calls(), "late?")
+	assert.Equal(t, http.StatusGone, a.get("ann", "/chats/1").StatusCode)
 }

@@ -1,0 +1,123 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"log"
+	"net/http"
+	"time"
+
+	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/once"
+	"github.com/reqlock/reqlock/middleware/quota"
+)
+
+const (
+	maxAnswer   = 5 * time.Minute
+	keepRecords = 24 * time.Hour // longer than a client resends
+)
+
+// limitsOf is the only place that sets a user's limits, for sockets, bots and HTTP routes.
+func limitsOf(user string) []quota.Limit {
+	return []quota.Limit{quota.Tokens(200_000, quota.PerDay(nil))}
+}
+
+// A service answers the messages of sockets and bots.
+type service struct {
+	locks    lock.Locker
+	budget   *quota.Budget
+	messages *once.Runner // the last reply to each question
+	updates  *once.Runner // the messages that the bot has accepted
+	history  redisHistory
+	model    model
+	running  tracker
+}
+
+func newService(locks lock.Locker, history redisHistory, model model) (*service, error) {
+	// The scope's functions serve HTTP routes that you guard with middleware.WithQuota(s.budget).
+	user := func(r *http.Request) (string, error) { return userOf(r), nil }
+	limits := func(r *http.Request) []quota.Limit { return limitsOf(userOf(r)) }
+	budget, budgetErr := quota.For(locks, []quota.Scope{{Name: "user", Subject: user, Limits: limits}}, quota.WithTransport())
+
+	messages, messagesErr := once.New(locks, "messages", keepRecords)
+
+	// If an update is accepted twice after a crash, its record in messages still prevents a second model call.
+	updates, updatesErr := once.New(locks, "bot-updates", keepRecords, once.WithRepeatable(), once.WithWait(5*time.Second))
+
+	if err := errors.Join(budgetErr, messagesErr, updatesErr); err != nil {
+		return nil, err
+	}
+	return &service{locks: locks, budget: budget, messages: messages, updates: updates, history: history, model: model}, nil
+}
+
+// answerOnce returns the last reply to m, and calls the model only for a new message. Its caller must hold the chat's key.
+func (s *service) answerOnce(ctx context.Context, m message, sendPart func(string)) (last reply) {
+	last = reply{Kind: kindFailed} // the result after a panic
+	defer logPanic()
+
+	ctx, cancel := context.WithTimeout(ctx, maxAnswer)
+	defer cancel()
+
+	stored, _, err := once.Do(ctx, s.messages, m.recordID(), func(ctx context.Context) (reply, error) {
+		reservation, err := s.budget.ReserveJob(ctx, quota.Job{
+			Limits: map[quota.Account][]quota.Limit{{Scope: "user", Subject: m.User}: limitsOf(m.User)},
+		})
+		if err != nil {
+			return reply{}, err
+		}
+		defer reservation.Settle(ctx, 0) // counts the message; quota.Transport charges its tokens
+
+		// Return no error from here on, because a resend would then call the model again.
+		return s.converse(quota.NewContext(ctx, reservation), m, sendPart), nil
+	})
+
+	switch {
+	case err == nil:
+		return stored
+	case errors.Is(err, quota.ErrExceeded):
+		return reply{Kind: kindLimit}
+	case errors.Is(err, once.ErrInProgress), errors.Is(err, lock.ErrUnavailable), ctx.Err() != nil:
+		return reply{Kind: kindBusy}
+	}
+	log.Printf("no answer: %q", err)
+	return reply{Kind: kindFailed}
+}
+
+// converse saves the question, asks the model, and saves as much of the answer as has arrived.
+func (s *service) converse(ctx context.Context, m message, sendPart func(string)) reply {
+	turns, err := s.history.saveQuestion(ctx, m)
+	if err != nil {
+		log.Printf("question not saved: %q", err)
+		return reply{Kind: ending(ctx, err)}
+	}
+
+	text, err := s.model.ask(ctx, turns, sendPart)
+	last := reply{Kind: ending(ctx, err), Text: text}
+	if last.Kind == kindFailed {
+		log.Printf("incomplete answer: %q", errors.Join(err, context.Cause(ctx)))
+	}
+	if errors.Is(context.Cause(ctx), lock.ErrLost) {
+		return reply{Kind: kindFailed, Text: text} // Do not save: another message can hold the chat.
+	}
+
+	saving, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second) // also after a Stop
+	defer cancel()
+	if err := s.history.saveAnswer(saving, m, turns, last); err != nil {
+		log.Printf("answer not saved: %q", err)
+		return reply{Kind: kindFailed, Text: text}
+	}
+	return last
+}
+
+// ending returns the kind of the last reply to an answer that has ended with err.
+func ending(ctx context.Context, err error) kind {
+	switch {
+	case err == nil:
+		return kindDone
+	case errors.Is(context.Cause(ctx), lock.ErrInterrupted):
+		return kindStopped
+	case errors.Is(err, quota.ErrExceeded):
+		return kindLimit
+	}
+	return kindFailed
+}

@@ -1,0 +1,218 @@
+/** @typedef {"text" | "done" | "stopped" | "deleted" | "limit" | "failed" | "busy" | "reconnect"} Kind */
+/** @typedef {{ id: string, kind: Kind, text: string }} Reply */
+/** @typedef {{ chat: string, id: string, text?: string, delete?: boolean }} Message */
+/** @typedef {{ id: string, question: string, answer: string, ending?: Kind }} Turn */
+
+// Replace this line with your own login.
+if (!/(^|; )token=/.test(document.cookie)) document.cookie = "token=ann-token; SameSite=Strict";
+
+const maxQuestion = 10_000;
+const pause = 1000; // milliseconds before a resend, a reconnect or another Stop
+
+/** @type {Partial<Record<Kind, string>>} */
+const notes = {
+  stopped: "Stopped.",
+  limit: "Your budget is too low for this message.",
+  failed: "The answer failed or is incomplete. Please try again.",
+};
+
+const element = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
+const field = /** @type {HTMLTextAreaElement} */ (element("text"));
+const form = /** @type {HTMLFormElement} */ (field.form);
+
+// crypto.randomUUID is missing on a page without HTTPS.
+const newID = () => [...crypto.getRandomValues(new Uint32Array(4))].map((n) => n.toString(16).padStart(8, "0")).join("");
+
+const chat = new URLSearchParams(location.search).get("chat") || newID();
+history.replaceState(null, "", `?chat=${encodeURIComponent(chat)}`);
+
+// The page keeps its message until the last reply, also across a reload, and always resends it with the same ID.
+const storageKey = `pending:${chat}`;
+/** @type {{ message: Message, stopping?: boolean } | null} */
+let pending = JSON.parse(sessionStorage.getItem(storageKey) ?? "null");
+
+/** @type {Turn[]} The history on the server. */
+let turns = [];
+/** @type {Turn | null} This tab's latest turn, which can be ahead of the history. */
+let latest = pending?.message.text ? { id: pending.message.id, question: pending.message.text, answer: "" } : null;
+/** @type {WebSocket} */
+let socket;
+
+function connect() {
+  socket = new WebSocket(`${location.origin.replace(/^http/, "ws")}/socket`);
+  socket.onopen = () => {
+    if (pending) transmit(pending.message);
+    loadHistory();
+    render();
+  };
+  socket.onmessage = (event) => receive(JSON.parse(event.data));
+  socket.onclose = () => {
+    setTimeout(connect, pause);
+    render();
+  };
+}
+
+/** @param {Message | { chat: string, stop: true }} message */
+function transmit(message) {
+  if (socket.readyState === WebSocket.OPEN) socket.send(JSON.stringify(message));
+}
+
+/** @param {typeof pending} next */
+function setPending(next) {
+  pending = next;
+  sessionStorage.setItem(storageKey, JSON.stringify(pending));
+  render();
+}
+
+/** @param {Message} message */
+function send(message) {
+  element("error").textContent = "";
+  setPending({ message });
+  transmit(message);
+}
+
+/** @param {Reply} reply */
+function receive(reply) {
+  if (!pending || reply.id !== pending.message.id) return;
+  const { message } = pending;
+
+  switch (reply.kind) {
+    case "text":
+      if (latest) latest.answer += reply.text;
+      return render();
+    case "busy":
+      setTimeout(() => pending?.message === message && transmit(message), pause);
+      return;
+    case "reconnect":
+      return socket.close();
+    case "deleted":
+      setPending(null);
+      return location.replace("/");
+    default:
+      return finish(message, reply);
+  }
+}
+
+/**
+ * @param {Message} message
+ * @param {Reply} last
+ */
+function finish(message, last) {
+  if (message.delete) {
+    element("error").textContent = "The chat could not be deleted. Please try again.";
+    return setPending(null);
+  }
+
+  // The last reply has the whole text. Parts can be missing after a reconnect.
+  latest = { id: message.id, question: message.text ?? "", answer: last.text, ending: last.kind };
+  if (last.kind === "failed" || last.kind === "limit") field.value ||= latest.question;
+  setPending(null);
+  loadHistory();
+}
+
+let loads = 0;
+
+async function loadHistory() {
+  const load = ++loads;
+  const response = await fetch(`/chats/${encodeURIComponent(chat)}`, { signal: AbortSignal.timeout(30_000) }).catch(() => null);
+  const loaded = response?.ok ? await response.json().catch(() => null) : null;
+  if (load !== loads) return; // A newer load has started.
+
+  if (response?.status === 401) {
+    element("error").textContent = "Please log in.";
+  } else if (response?.status === 410) {
+    element("error").textContent = "This chat is deleted. Please start a new one.";
+    turns = [];
+    latest = null;
+  } else if (loaded) {
+    turns = loaded;
+  } else {
+    setTimeout(() => load === loads && loadHistory(), pause);
+  }
+  render();
+}
+
+function render() {
+  const shown = turns.map((turn) => (turn.id === latest?.id ? latest : turn));
+  if (latest && !shown.includes(latest)) shown.push(latest);
+
+  const parts = shown.flatMap((turn) => [
+    ["question", turn.question],
+    ["answer", turn.answer],
+    ["note", notes[turn.ending ?? "done"] ?? ""],
+  ]);
+  showParagraphs(parts);
+
+  element("status").textContent = statusText();
+  element("send").toggleAttribute("disabled", pending !== null);
+  element("stop").toggleAttribute("disabled", !pending?.message.text);
+}
+
+/**
+ * Changes only the paragraphs that differ, so that a selection survives.
+ * @param {string[][]} parts the class and the text of each paragraph
+ */
+function showParagraphs(parts) {
+  const log = element("log");
+  while (log.children.length > parts.length) log.lastElementChild?.remove();
+
+  parts.forEach(([className, text], i) => {
+    const paragraph = log.children[i] ?? log.appendChild(document.createElement("p"));
+    paragraph.className = className;
+    if (paragraph.textContent !== text) paragraph.textContent = text; // never innerHTML
+  });
+}
+
+function statusText() {
+  if (socket.readyState !== WebSocket.OPEN) return "Connecting…";
+  if (!pending) return "";
+  if (pending.message.delete) return "Deleting…";
+  return pending.stopping ? "Stopping…" : "Waiting for the answer…";
+}
+
+// A Stop has no effect before the answer has started, and can be lost, so the page repeats it.
+function repeatStop() {
+  if (pending?.stopping) transmit({ chat, stop: true });
+}
+
+form.onsubmit = (event) => {
+  event.preventDefault();
+  const text = field.value.trim();
+  if (pending || !text) return;
+  if (text.length > maxQuestion) {
+    element("error").textContent = `A message can have up to ${maxQuestion} characters.`;
+    return;
+  }
+
+  // Like the server, show a new attempt in place of its unanswered question.
+  const previous = turns.at(-1);
+  if (previous?.question === text && !previous.answer) turns.pop();
+
+  field.value = "";
+  latest = { id: newID(), question: text, answer: "" };
+  send({ chat, id: latest.id, text });
+};
+
+// A quick failure puts the question back into the field, so a double click or a held key would pay twice.
+element("send").onclick = (event) => {
+  if (event.detail > 1) event.preventDefault();
+};
+field.onkeydown = (event) => {
+  if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+  event.preventDefault();
+  if (!event.repeat) form.requestSubmit();
+};
+
+element("stop").onclick = () => {
+  if (pending) setPending({ ...pending, stopping: true });
+  repeatStop();
+};
+
+element("delete").onclick = () => {
+  if (confirm("Delete this chat?")) send({ chat, id: newID(), delete: true });
+};
+
+setInterval(repeatStop, pause);
+connect();
+loadHistory();
+render();

@@ -1,0 +1,167 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"crypto/subtle"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net/http"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf16"
+)
+
+const (
+	telegramPrefix = "telegram:" // keeps Telegram's user 7 apart from the page's user 7
+	maxPostLength  = 4096
+)
+
+// stopCommand matches /stop, to which a group's menu appends the bot's name.
+var stopCommand = regexp.MustCompile(`(?i)^/stop(@\w+)?(\s|$)`)
+
+// telegram connects the bot to https://core.telegram.org/bots/api.
+type telegram struct {
+	token  string
+	secret string // the secret_token of setWebhook
+	apiURL string
+}
+
+type update struct {
+	ID      int64 `json:"update_id"`
+	Message struct {
+		ID   int64  `json:"message_id"`
+		Text string `json:"text"`
+		Chat struct {
+			ID int64 `json:"id"`
+		} `json:"chat"`
+		From struct {
+			ID    int64 `json:"id"`
+			IsBot bool  `json:"is_bot"`
+		} `json:"from"`
+	} `json:"message"`
+}
+
+// isUsersText reports whether u is a person's new text. Answering a bot could start an endless exchange.
+func (u update) isUsersText() bool {
+	return u.Message.Text != "" && u.Message.From.ID != 0 && !u.Message.From.IsBot
+}
+
+func (u update) message() message {
+	return message{
+		User: telegramPrefix + strconv.FormatInt(u.Message.From.ID, 10),
+		Chat: strconv.FormatInt(u.Message.Chat.ID, 10),
+		ID:   strconv.FormatInt(u.ID, 10),
+		Text: u.Message.Text,
+		Stop: stopCommand.MatchString(u.Message.Text),
+	}
+}
+
+// webhook receives updates. Telegram repeats an update after any status except 2xx.
+func (tg telegram) webhook(s *service) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		// Telegram signs nothing, so only this header shows who has sent the request.
+		secret := r.Header.Get("X-Telegram-Bot-Api-Secret-Token")
+		if subtle.ConstantTimeCompare([]byte(secret), []byte(tg.secret)) != 1 {
+			http.Error(w, "wrong secret token", http.StatusUnauthorized)
+			return
+		}
+
+		var u update
+		if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxMessageBytes)).Decode(&u); err != nil {
+			http.Error(w, "invalid update", http.StatusBadRequest)
+			return
+		}
+		if !u.isUsersText() {
+			return
+		}
+
+		post := func(ctx context.Context, text string) error { return tg.post(ctx, u, text) }
+		if err := s.fromBot(r.Context(), u.message(), post); err != nil {
+			log.Printf("update not accepted: %q", err)
+			http.Error(w, "try again later", http.StatusServiceUnavailable)
+		}
+	}
+}
+
+// post replies to u with as many messages as the text needs. It repeats a message only after Telegram has
+// refused it for flooding, because the message can have arrived after any other error.
+func (tg telegram) post(ctx context.Context, u update, text string) error {
+	for text != "" {
+		part, rest := cutPost(text)
+		retryAfter, err := tg.sendMessage(ctx, u, part)
+		if err == nil {
+			text = strings.TrimSpace(rest) // Telegram refuses a message that has only white space.
+			continue
+		}
+
+		if retryAfter > 0 {
+			select {
+			case <-time.After(retryAfter):
+				continue
+			case <-ctx.Done():
+			}
+		}
+		return errors.New(strings.ReplaceAll(err.Error(), tg.token, "TOKEN")) // The error can contain the URL.
+	}
+	return nil
+}
+
+// cutPost cuts text where one message is full, if possible between two words.
+func cutPost(text string) (part, rest string) {
+	length := 0
+	for end, r := range text {
+		length += utf16.RuneLen(r) // Telegram's offsets count an emoji twice, so this is the safe measure.
+		if length <= maxPostLength {
+			continue
+		}
+
+		if space := strings.LastIndexAny(text[:end], " \n"); space > end/2 {
+			end = space
+		}
+		return text[:end], text[end:]
+	}
+	return text, ""
+}
+
+// sendMessage sets no parse_mode, so that the text stays text.
+func (tg telegram) sendMessage(ctx context.Context, u update, text string) (retryAfter time.Duration, err error) {
+	body, err := json.Marshal(map[string]any{
+		"chat_id":          u.Message.Chat.ID,
+		"text":             text,
+		"reply_parameters": map[string]any{"message_id": u.Message.ID, "allow_sending_without_reply": true},
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	url := strings.TrimSuffix(tg.apiURL, "/") + "/bot" + tg.token + "/sendMessage"
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
+	if err != nil {
+		return 0, err
+	}
+	req.Header.Set("Content-Type", "application/json")
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return 0, err
+	}
+	defer resp.Body.Close()
+
+	var result struct {
+		OK          bool   `json:"ok"`
+		Description string `json:"description"`
+		Parameters  struct {
+			RetryAfter int `json:"retry_after"`
+		} `json:"parameters"`
+	}
+	_ = json.NewDecoder(io.LimitReader(resp.Body, maxMessageBytes)).Decode(&result) // After an error, OK is false.
+	if result.OK {
+		return 0, nil
+	}
+	return time.Duration(result.Parameters.RetryAfter) * time.Second, fmt.Errorf("sendMessage: %s: %s", resp.Status, result.Description)
+}
