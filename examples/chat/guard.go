@@ -26,8 +26,8 @@ var page embed.FS
 func newRouter(locks lock.Locker, s *service, pageHint string, limits ...middleware.Option) (http.Handler, error) {
 	// The prefix keeps chat 7 apart from other kinds of key, such as order 7.
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
-	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat},
-		append(limits, middleware.WithBufferedBody(), middleware.WithMaxHold(maxAnswer))...)
+	defaults := []middleware.Option{middleware.WithBufferedBody(), middleware.WithMaxHold(maxAnswer)}
+	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat}, append(defaults, limits...)...)
 	if err != nil {
 		return nil, err
 	}
