@@ -134,7 +134,7 @@ func sample(t *testing.T, page, language, text string) string {
 // It returns when all clients have their responses. The exports are still running then.
 //
 // No client connects during step. A pod drops a connection that arrives just as its listener
-// closes, which docs/operation/deployment.md lists as a limit.
+// closes. In production, the preStop hook of docs/operation/deployment.md prevents that.
 func (d *deployment) underLoad(step func()) {
 	const clientsOfEachKind = 4 // The proxy alternates, so each kind reaches both pods.
 
