@@ -14,6 +14,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
@@ -225,11 +226,20 @@ func TestChatWithTwoRoutesRunsARetryButNotADuplicate(t *testing.T) {
 	first := make(chan string, 1)
 	go func() { first <- s.fetchAnswer(0, asBob) }()
 	s.model.awaitCalls(t, 3)
-	assert.Equal(t, shownBusy, s.ask(1, "slow?", toQuestions, asBob))
+	duplicate := make(chan string, 1)
+	go func() { duplicate <- s.ask(1, "slow?", toQuestions, asBob) }()
+	require.Eventually(t, func() bool { return s.hasWaiter(t) }, time.Minute, 10*time.Millisecond)
 
 	close(s.model.finish)
+	assert.Equal(t, "[error]This question has just been answered.", <-duplicate)
 	assert.Equal(t, "3: slow[done]", <-first)
 	assert.Equal(t, shownBusy, s.fetchAnswer(1, asBob))
 	assert.Equal(t, []string{"slow?", "3: slow"}, s.messages("bob"))
 	assert.EqualValues(t, 3, s.model.calls.Load())
+}
+
+func (s *chatService) hasWaiter(t *testing.T) bool {
+	page, err := s.locks.(lock.Inspector).Inspect(t.Context(), lock.Query{})
+	assert.NoError(t, err)
+	return len(page.Keys) > 0 && page.Keys[0].Waiters > 0
 }

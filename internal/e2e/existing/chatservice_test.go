@@ -59,6 +59,10 @@ func (c storedChat) endsWith(question string) bool {
 	return c.endsWithQuestion() && c.messages[len(c.messages)-1] == question
 }
 
+func (c storedChat) hasAnswered(question string) bool {
+	return len(c.messages) > 1 && !c.endsWithQuestion() && c.messages[len(c.messages)-2] == question
+}
+
 // A chatHistory is a chat's messages, up to the question that the model must answer.
 type chatHistory struct {
 	chat     string
@@ -167,6 +171,8 @@ func (s *chatService) postQuestion(c *gin.Context) {
 	chat := s.load(chatOf(c))
 	question := questionOf(c)
 	switch {
+	case chat.hasAnswered(question) && chat.changed.After(c.GetTime("arrived")):
+		c.JSON(http.StatusConflict, gin.H{"type": "error", "text": "This question has just been answered."})
 	case chat.endsWith(question):
 		s.save(chatOf(c), chat.messages...) // renews the time
 	case chat.endsWithQuestion() && time.Since(chat.changed) < 5*time.Second:

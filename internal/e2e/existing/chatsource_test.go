@@ -30,9 +30,9 @@ func TestChatWithTwoRoutesAnswersEachQuestion(t *testing.T) {
 
 		first := s.startAsking(0, "", get...)
 		time.Sleep(time.Second)
-		assert.Equal(t, shownBusy, s.ask(pod, "milk?", post))
+		s.ask(pod, "milk?", post)
+		assert.Equal(t, "2: milk[done]", s.ask(pod, "", get...))
 		assert.Equal(t, "1: tea[done]", <-first)
-		assert.Equal(t, "2: milk[done]", s.askOnTwoRoutes(pod, "milk?"))
 		assert.Equal(t, []string{"tea?", "1: tea", "milk?", "2: milk"}, s.messages("ann"))
 
 		assert.Equal(t, "[error]The chat cannot answer now.", s.ask(pod, "", get...), "no question is open")
@@ -64,11 +64,12 @@ func TestChatWithTwoRoutesCallsTheModelOnceForARepeatedQuestion(t *testing.T) {
 				drop := dropAfter(t, firstWaits)
 				s.background.Go(func() { s.askOnTwoRoutes(0, "tea?", drop) })
 				time.Sleep(300 * time.Millisecond)
-				assert.Equal(t, shownBusy, s.ask(pod, "tea?", toQuestions))
+				assert.Equal(t, "[error]This question has just been answered.", s.ask(pod, "tea?", toQuestions))
 				assert.Equal(t, shownBusy, s.fetchAnswer(pod), "a page may ignore the POST's status")
 
 				assert.Equal(t, []string{"tea?", "1: tea"}, s.messages("ann"))
 				assert.EqualValues(t, 1, s.model.calls.Load())
+				assert.Equal(t, "2: tea[done]", s.askOnTwoRoutes(pod, "tea?"), "a repetition after the answer is a new question")
 			})
 		})
 	}
@@ -154,9 +155,8 @@ func TestChatWithTwoRoutesContinuesAfterADisconnect(t *testing.T) {
 
 			s.ask(0, "tea?", post)
 			s.ask(0, "", get, answer, dropAfter(t, time.Second))
-			assert.Equal(t, shownBusy, s.ask(1, "milk?", post), "the answer continues")
-			time.Sleep(8 * time.Second)
-			assert.Equal(t, "2: milk[done]", s.askOnTwoRoutes(1, "milk?"))
+			s.ask(1, "milk?", post)
+			assert.Equal(t, "2: milk[done]", s.ask(1, "", get, answer))
 			assert.Equal(t, []string{"tea?", saved, "milk?", "2: milk"}, s.messages("ann"))
 		})
 	}
