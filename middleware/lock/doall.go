@@ -26,9 +26,10 @@ const maxKeys = 1000
 // The other options apply to each key. With an empty list, fn runs without a lock. With more than
 // 1,000 different keys, DoAll locks nothing and returns an error.
 //
-// The errors are those of Do. If any lease is lost, fn's context is cancelled, and the error
-// matches [ErrLost]. That can happen after fn has committed its work, so note the commit in a
-// variable, and check that variable before you ask a client to retry.
+// The errors are those of Do, so an error does not prove that fn did not run. If any lease is lost,
+// fn's context is cancelled, and the error matches [ErrLost]. That can happen after fn has committed
+// its work, so note the commit in a variable, and check that variable before you ask a client to
+// retry.
 //
 // # Costs
 //

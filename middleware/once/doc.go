@@ -45,9 +45,13 @@
 //		return err
 //	})
 //
-// Do does not repeat a failed job by itself. After any error except ErrOutcomeUnknown, start the job
-// again with the same due time, also after [lock.ErrBusy]. If writeReport hangs, it blocks all later
-// periods until the process exits.
+// Do does not repeat a failed job by itself. After any error, start the job again with the same due
+// time. That includes [lock.ErrBusy], and ErrOutcomeUnknown, which can come from a Do inside the
+// job. If writeReport hangs, it blocks all later periods until the process exits.
+//
+// If the job bills many accounts, give each account its own Do on a second Runner, and continue
+// after an account's error. Give only the job's Runner [WithRepeatable]. After a crash, only the
+// account that was being charged then waits for a repair.
 //
 // # Unknown outcomes
 //

@@ -224,8 +224,9 @@ func _(router *gin.Engine, locks lock.Locker, authenticate, withdraw gin.Handler
 }
 
 // middleware/preset/webhook.go
-func _(c preset.WebhookConfig) {
+func _(c preset.WebhookConfig, recorder middleware.Recorder) {
 	middleware.WithVerify(c.Verify)
+	middleware.WithReplay(recorder) // replay.For(c.Store, c.Keep)
 	middleware.WithMaxHold(5 * time.Minute)
 	middleware.WithOutageWait(5 * time.Second)
 }
