@@ -15,7 +15,8 @@
 //
 // The middleware works on a route, on a group, and with router.NoRoute, NoMethod and Use. A
 // request that matches no route bypasses a guard from router.Use, which warns if a handler serves
-// it. Package [middleware] has the options, and the manual has the [order of middleware].
+// it. A handler behind NoRoute or NoMethod must set its own status, because gin's default there is
+// 404 or 405. Package [middleware] has the options, and the manual has the [order of middleware].
 //
 // # Keys
 //

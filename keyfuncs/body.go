@@ -74,7 +74,8 @@ func (e *readError) Unwrap() []error { return []error{ErrMalformed, e.cause} }
 // FormValue returns a Func that reads a form field from the body. Like r.PostFormValue, it
 // covers multipart forms and the urlencoded forms of POST, PUT and PATCH requests, without the
 // query and without files. A body of another type is ErrMissing. An unreadable field, or a
-// field with several different values, is ErrMalformed. For the size limit, see [MaxBody].
+// field with several different values, is ErrMalformed. A form can have up to 1,000 parts or
+// 10,000 parameters. For the size limit, see [MaxBody].
 //
 // The handler must read the field with r.PostFormValue, because r.FormValue can return a value
 // from the query, which is not locked.

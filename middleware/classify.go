@@ -200,8 +200,8 @@ func offersTransport(upgrade []string) bool {
 }
 
 // WithVerify rejects a request as [Unverified] if verify returns an error. Use it to check the
-// signature of a webhook; package preset has a complete guard for that. The error is logged, and
-// the client does not see it.
+// signature of a webhook; package preset has a complete guard for that. The error is logged at
+// the level Debug, and the client does not see it.
 //
 // The guard calls verify concurrently, before the key function, so a rejected request can neither
 // hold a key nor read or leave a record. verify receives the raw body (see [WithMaxBody]), and

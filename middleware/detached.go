@@ -20,7 +20,7 @@ import (
 // With this option, the handler keeps its context and its key until the limit. Its writes succeed,
 // and are discarded. If the guard notices the disconnect before the handler starts, the handler
 // usually does not run. For senders that do not wait for the response, apply [context.WithoutCancel]
-// in outer middleware.
+// in outer middleware. Inside the guard, WithoutCancel would hide a lost lease.
 //
 // A call that ends at the limit can return an error that does not match [context.Canceled], as
 // net/http's client does. To detect the cancellation, check ctx.Err() and not the call's error.
@@ -37,7 +37,9 @@ import (
 //
 // If [WithReplay], WithResume or an inner guard has its own limit, the longest limit applies. It
 // starts at the disconnect, even if followers of an inner guard still read the response. Inside
-// a preset other than DoubleClick, the preset's limit applies. The manual has a table of these cases:
+// a preset other than DoubleClick, the preset's limit applies. If a guard with another key wraps a
+// preset and lacks this option, it cannot stop the handler after a disconnect, even if it loses its
+// lease. See
 // https://github.com/reqlock/reqlock/blob/main/docs/reference/presets.md#which-withdetach-applies.
 //
 // If outer middleware cancels the request's context without a cause, or a write to the client fails,

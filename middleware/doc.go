@@ -73,11 +73,16 @@
 //     the key. This also happens after a panic, a hijack or a disconnect.
 //
 // A rejected request gets a [Denial], and so does a request whose handler was stopped
-// before it wrote anything. If a stopped handler has written part of a response, the
-// guard aborts the response so that the client sees an error. On HTTP/1, a denial normally replaces
+// before it wrote anything. The denial usually also replaces an empty 200 or an error that the stopped
+// handler then writes without a Content-Length. If a stopped handler has written part of a response,
+// the guard aborts the response so that the client sees an error. On HTTP/1, a denial normally replaces
 // a response of which no byte has left the server, so that browsers do not repeat the request. The
 // guard writes that denial directly to the connection, with X-Should-Retry: false and the headers of
 // CORS. Outer middleware still logs the handler's status, and can find the context cancelled.
+//
+// On HTTP/2, after an outer timeout, or if outer middleware hides the connection, the guard can abort
+// instead of sending that denial, and a browser can then repeat the request. An EventSource does not
+// reconnect after a denial, so flush a stream's header first.
 //
 // # Whole responses
 //
@@ -130,8 +135,14 @@
 // 250 ms. Its write fails too if the guard has [WithMaxHold] or [WithInterrupt]. After a hijack, the
 // handler must close the connection itself.
 //
-// On an HTTP/1.0 connection that cannot be hijacked, a response without a Content-Length looks
-// complete if it is aborted after it has begun.
+// To abort a response or to unblock a handler, the guard needs the connection. A ResponseWriter of
+// outer middleware must expose the original through Unwrap or an exported field. Otherwise the guard
+// warns, and can abort only if no recovery middleware catches its panic.
+//
+// On an HTTP/1.0 connection that cannot be hijacked, a response without a Content-Length looks complete
+// if it is aborted after it has begun. On other HTTP/1.0 connections, the guard marks an abort with a
+// TCP reset, which does not pass a Unix socket, a wrapped net.Listener or a relay such as Docker's port
+// forwarding.
 //
 // A lease can be lost while the handler runs. To reject the writes of such a handler, either
 // check the fence in your database (see package lock), or use pglock and call replay.Save in

@@ -20,7 +20,8 @@ import (
 
 // WithFallback sets the Locker that holds keys while the guard's own Locker is
 // unavailable. By default, requests are then rejected as [Unavailable]. A process that is
-// too busy to reach its Locker rejects new requests, and does not use the fallback.
+// too busy to reach its Locker rejects new requests, and does not use the fallback. But if a
+// process freezes for a whole TTL while it acquires a key, that request can run on the fallback.
 //
 //   - memlock.New() excludes requests within one process. Guards that share a Locker
 //     must share the fallback, and guards with another Locker need their own.

@@ -29,6 +29,10 @@ import (
 // handler uses the leader's context. Any cancellation of that context, except a
 // disconnect, stops the handler for all clients.
 //
+// If the leader's process dies, followers of an event stream get an error event before the
+// abort. If the key is still locked after one TTL, followers wait for at most one more TTL,
+// or for WithWait if that is longer.
+//
 // A shared event stream gets "X-Accel-Buffering: no" for nginx, unless the handler has
 // set that header.
 //

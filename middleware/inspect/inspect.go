@@ -9,7 +9,7 @@
 // The handler ignores the request's path, so it works under any route. It is read-only
 // without [WithActions]. Keys can identify users: see [WithHiddenKeys].
 //
-// For the API and the limits of each Locker, see
+// For the actions, the JSON API and its limits, see
 // https://github.com/reqlock/reqlock/blob/main/docs/operation/inspector.md.
 package inspect
 
@@ -44,6 +44,11 @@ type handler struct {
 // New returns the inspector for locks, which must implement [lock.Inspector]. The handler
 // calls authorize first for every request, and responds with 403 if the result is false.
 // Only POST requests change a lock. The error of New lists all invalid arguments.
+//
+// A listing fails after ten seconds, or if a Cluster's master or a quorum's majority does
+// not respond. Two listings can run concurrently, and a page has at most 1,000 keys. The
+// JSON omits a value that the Locker cannot determine. Its fields key and readable are only
+// for display, and an action takes the id.
 func New(locks lock.Locker, authorize func(*http.Request) bool, opts ...Option) (http.Handler, error) {
 	c, err := newConfig(opts)
 	inspector, ok := locks.(lock.Inspector)
@@ -111,14 +116,16 @@ func newConfig(opts []Option) (config, error) {
 
 // WithActions lets authorized clients interrupt a holder and force a release. Actions
 // are POST requests, and the handler rejects those that a browser sends from another
-// origin. After a forced release, two handlers can run concurrently for one key.
+// origin. After a forced release, two handlers can run concurrently for one key. If some
+// users may only look, reject their POST requests in the authorize function of [New].
 func WithActions() Option {
 	return base.Option(nil, func(c *config) { c.actions = true })
 }
 
 // WithHiddenKeys shows a stable pseudonym instead of each key, and encrypts lease IDs and
 // cursors. It disables the filters, which would reveal a key letter by letter.
-// The secret must have at least 16 random bytes and be the same in all processes.
+// The list still reveals the order of the real keys. The secret must have at least 16
+// random bytes and be the same in all processes.
 func WithHiddenKeys(secret []byte) Option {
 	return func(c *config) (err error) {
 		if len(secret) < minSecretBytes {

@@ -9,7 +9,7 @@
 //
 // The first request, the leader, acquires the key and runs the handler. Equal requests that
 // arrive in the meantime are followers. They receive the response from its first byte, and then
-// as the handler flushes it. [Duplicates] describes equality, waiting times and failures.
+// as the handler flushes it. [Duplicates] describes equality, slow clients and failures.
 //
 // Requests may be equal only if their clients may see the same response. The user's identity
 // MUST be in the key, a header, the client certificate, [middleware.WithCaller] or
@@ -18,7 +18,8 @@
 // # What followers receive
 //
 // Followers receive the status, body, trailers and write deadline, and the handler's changes
-// to the header. Headers from outer middleware and 1xx responses are not shared.
+// to the header. They also receive the rate limit headers of the leader's quota. Headers from outer
+// middleware and 1xx responses are not shared.
 //
 // [Duplicates] lists the responses that are not shared. Each follower then waits for the key and
 // runs the handler itself.

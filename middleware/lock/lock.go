@@ -151,9 +151,10 @@ type Lease interface {
 	// Release frees the key and cancels Context with ErrReleased. It ignores the cancellation
 	// of ctx and has its own timeout. It never deletes another holder's lock.
 	//
-	// If the lease was already lost, Release returns [ErrExpired] or [ErrStolen]. If the
-	// backend did not confirm, Release returns [ErrUnavailable]; the Locker keeps trying, and
-	// the TTL frees the key at the latest. Later calls return the result of the first.
+	// If the lease was already lost, Release returns [ErrExpired] or [ErrStolen], and another
+	// holder may have had the key. If the backend did not confirm, Release returns
+	// [ErrUnavailable]; the Locker keeps trying, and the TTL frees the key at the latest.
+	// Later calls return the result of the first.
 	Release(ctx context.Context) error
 }
 
@@ -180,7 +181,8 @@ func (c withoutLeases) Value(key any) any {
 }
 
 // From returns the lease in ctx. In a guarded handler, pass the request's context or gin's
-// Context.
+// Context. With nested guards, From returns the innermost lease, whose fence belongs to
+// that guard's key.
 //
 //	lease, ok := lock.From(r.Context())
 //	if ok {

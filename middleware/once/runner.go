@@ -37,7 +37,10 @@ var validName = regexp.MustCompile(`^[\w.-]{1,64}$`)
 //
 // name separates the IDs of different kinds of work. It has 1 to 64 letters, digits, ".", "-" and
 // "_". keep is the lifetime of a record, at least one second. It must exceed both the time in which
-// an ID can arrive again and the duration of the function.
+// an ID can arrive again and the duration of the function. The record of a success cannot be
+// deleted, so until it expires, only another ID runs the function again.
+//
+// With memlock, records are evicted, with a warning, beyond 100,000 records or 64 MiB.
 func New(l lock.Locker, name string, keep time.Duration, opts ...Option) (*Runner, error) {
 	r := &Runner{config: config{store: l, observer: lock.LogTo(nil)}, locks: l, name: name, keep: keep}
 

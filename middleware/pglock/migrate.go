@@ -39,8 +39,10 @@ func Migrations() fs.FS {
 
 // UpMigrations returns the files of [Migrations] in a form that both goose and golang-migrate
 // read. Give the tool a separate version table for them, because their numbers start at 1. With
-// goose, also pass WithDisableGlobalRegistry(true), or the application's Go migrations run again.
-// There are no down migrations, because a retry would run again if its record were deleted.
+// golang-migrate, use iofs.New and Config.MigrationsTable. With goose, pass WithTableName to
+// NewProvider, and also WithDisableGlobalRegistry(true), or the application's Go migrations run
+// again. There are no down migrations, because a retry would run again if its record were
+// deleted.
 func UpMigrations() fs.FS {
 	files, _ := fs.Sub(migrationFiles, "upmigrations") // Sub fails only for an invalid path
 	return files

@@ -24,6 +24,8 @@ type Limit struct {
 //
 // A Duration must be whole milliseconds, from one second to 366 days. A sliding window is
 // approximate, because it assumes that the usage of the previous period was spread evenly.
+// A burst can therefore exceed the limit, and large requests cannot use all of it: 4,000
+// tokens per minute admit only three requests of 1,000 in each minute.
 type Window interface{ time.Duration | Calendar }
 
 // Requests allows a subject to start n requests in each window. 0 allows none.
@@ -196,7 +198,8 @@ const (
 
 // PerDay returns a window that restarts at each midnight in zone, or in UTC if zone is nil.
 // When daylight saving time starts or ends, a day has 23 or 25 hours. All processes must use
-// the same zone, so load it by name instead of using [time.Local].
+// the same zone, so load it by name instead of using [time.Local]. Each zone has its own
+// count, so use a zone that the user cannot change.
 func PerDay(zone *time.Location) Calendar { return calendarIn(day, zone) }
 
 // PerMonth is like [PerDay], but the window restarts on the first day of each month.

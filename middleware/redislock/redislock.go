@@ -85,11 +85,19 @@ var (
 // at any time.
 //
 // Addresses, credentials, TLS, Dialer, OnConnect and a Cluster's NewClient apply to
-// the Locker's connections. PoolSize scales their number. Limiter is ignored.
+// the Locker's connections. PoolSize scales their number. Limiter is ignored. A Dialer's
+// connections must support deadlines. Each new connection calls the credentials provider,
+// which must cache its result unless it is a StreamingCredentialsProvider. If connecting takes
+// over three seconds, or a DNS lookup hangs, calls can keep failing.
 //
 // Hooks that a *redis.Client already has also run for the Locker's commands. They must
 // be quick, because no timeout ends them, and a failing hook counts as an outage. For
 // a Cluster, add hooks in its NewClient function.
+//
+// On a Cluster, or without PUBSUB NUMSUB, a waiter whose process has died can block its key
+// for about one TTL. A migrating hash slot can cause ErrUnavailable. After an outage, the
+// Locker repeats up to 10,000 failed releases per server. Further locks, claims and
+// reservations stay until they expire.
 //
 // Create one Locker for each process. On SIGTERM, let requests and jobs finish before you call
 // [Locker.Close], as [github.com/reqlock/reqlock] shows. Otherwise they stop halfway.
@@ -139,7 +147,7 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 
 // NewQuorum returns a Locker on three or more independent Redis servers. It holds each
 // key on a majority of them, as in the Redlock algorithm, and works while a majority
-// responds. The servers need no replicas.
+// responds. The servers need no replicas. The order of arrival holds only within a process.
 //
 // Each client must be a *redis.Client for a different server, and is used as in [New].
 func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error) {
@@ -214,8 +222,9 @@ func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.
 // Interrupt cancels the context of the key's holder. See [lock.Locker].
 //
 // A holder in this process is cancelled immediately. So is a holder in another process
-// whose Options have Work or Interrupt, except on a quorum. Any other holder is
-// cancelled at its next renewal, within a third of its TTL.
+// whose Options have Work or Interrupt, except on a quorum or if scripts cannot PUBLISH, as
+// on ElastiCache Serverless. Any other holder is cancelled at its next renewal, within a
+// third of its TTL.
 func (l *Locker) Interrupt(ctx context.Context, key string) (bool, error) {
 	return l.locks.Interrupt(ctx, key)
 }

@@ -24,6 +24,10 @@ var (
 
 // Inspect implements [lock.Inspector]. It needs the SCAN command, and counts only the
 // waiters of this process.
+//
+// Mutexes of plain redsync have no fence or age, and are omitted if they have custom
+// values. On a quorum, or if the key contains "}", only the holder's process reports the
+// age. With an empty prefix, other Redis keys can appear.
 func (l *Locker) Inspect(ctx context.Context, q lock.Query) (lock.Page, error) {
 	return l.core.Inspector(l.backend).Inspect(ctx, q)
 }

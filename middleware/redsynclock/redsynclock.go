@@ -30,7 +30,7 @@
 // [lock.SameError] only names callers of this process. Concurrent commands share
 // round trips.
 //
-// For the set-up, costs and limits, see
+// For a comparison with the other Lockers, see
 // https://github.com/reqlock/reqlock/blob/main/docs/reference/lockers.md.
 //
 // # Order between processes
@@ -38,7 +38,8 @@
 // The oldest waiting caller reserves the key when it polls. The order therefore
 // depends on the clocks of the processes, and on holders that keep the key for
 // longer than the pause between two polls. Callers with different waits do not
-// keep their order between processes.
+// keep their order between processes. Plain redsync code ignores reservations, so it can
+// overtake waiting callers.
 //
 // A reserved key stays idle until its process polls again, so a hot key gives
 // up the order. A key becomes hot if more than four callers queue in one
@@ -100,7 +101,12 @@ var _ lock.Locker = (*Locker)(nil)
 // own pools for locks, which is slower. To avoid that, add the hooks of a Cluster
 // client in the NewClient function of its options.
 //
-// Do not pass a [redis.Ring], because a key can then have two holders.
+// Each new connection calls the credentials provider, which must cache its result unless it is
+// a StreamingCredentialsProvider. After an outage, the Locker repeats up to 1,024 failed
+// releases. Further locks stay until they expire.
+//
+// Do not pass a [redis.Ring], because a key can then have two holders. That can also happen if
+// Redis loses locks in a restart, because this Locker has no grace period.
 //
 // Create one Locker for each process. On SIGTERM, let requests and jobs finish before you call
 // [Locker.Close], as [github.com/reqlock/reqlock] shows. Otherwise they stop halfway.
@@ -118,6 +124,11 @@ func New(client redis.UniversalClient, opts ...Option) (*Locker, error) {
 // NewQuorum returns a Locker that holds each key on a majority of at least
 // three independent masters (the Redlock algorithm). Its leases have the fence
 // 0. In other respects it is like [New].
+//
+// If only two of three servers have granted a lease, it ends when one of those two fails.
+// Keep the clocks of the processes synchronized, because without fences, package replay
+// orders attempts by them. After a crash, a retry keeps getting in_progress from a process
+// whose clock is behind.
 func NewQuorum(clients []redis.UniversalClient, opts ...Option) (*Locker, error) {
 	c, err := newConfig(opts)
 	if err = errors.Join(err, checkQuorum(clients)); err != nil {
@@ -195,7 +206,8 @@ func init() { builtin.Mark[*Locker]() }
 // WithStorePrefix sets the start of the Redis keys of records, streams and budgets, which
 // constructors such as replay.For store through this Locker. The default is "reqlock:". With
 // [WithPrefix] there is no default, because services that separate their locks must not share
-// their records by accident. The prefix must not be empty or contain a brace.
+// their records by accident. The prefix must not be empty or contain a brace. With the same
+// prefix, redislock reads and writes the same data.
 //
 // If a running service changes this prefix, it starts without records and budgets. See
 // https://github.com/reqlock/reqlock/blob/main/docs/operation/upgrading.md#changing-your-own-set-up.
@@ -288,7 +300,9 @@ func WithPrefix(prefix string) Option {
 // WithBackoff sets the shortest and the longest pause between two attempts on a
 // key that another process holds. The pause is random and grows during the
 // wait. The defaults are 10 ms and 200 ms. Keep max well below the wait,
-// because a caller notices a release or an outage only at its next attempt.
+// because a caller notices a release or an outage only at its next attempt. If a waiting
+// caller's process dies, its reservation blocks the key for max plus 300 ms, or for the TTL
+// if that is shorter.
 func WithBackoff(min, max time.Duration) Option {
 	err := base.ErrorIf(min < time.Millisecond || max < min, "redsynclock: WithBackoff(%v, %v): min must be at least 1ms, and max at least min", min, max)
 	return base.Option(err, func(c *config) { c.backoff = lockcore.Backoff{Min: min, Max: max} })
@@ -315,7 +329,8 @@ func WithObserver(o lock.Observer) Option {
 // WithExpiryEvents reports lock.Expired when a lock of any process expires without a
 // release. The server's notify-keyspace-events must include "Ex" or "EA". Otherwise the
 // Locker reports lock.Degraded, if the server allows CONFIG GET. The Locker never changes
-// that setting. On a quorum, it watches the first server.
+// that setting. On a quorum, it watches the first server, so use the same order in all
+// processes. An expiry is not reported if no process is connected.
 //
 // The prefix must not be empty, and no other data may have it, because the prefix is
 // all that identifies a mutex. Close can wait for one of the client's timeouts.

@@ -76,7 +76,9 @@ func WithRequiredKey() Option {
 
 // WithUnkeyed also records requests without an Idempotency-Key, and replays the response to equal
 // requests (see middleware.Fingerprint) for the duration keep, which is usually short. The default,
-// 0, records no such request. For a route that creates or debits, use preset.DoubleClick.
+// 0, records no such request. For a route that creates or debits, use preset.DoubleClick. Some clients,
+// such as resty and Apache HttpClient, change Accept or Accept-Encoding in a retry, so pass both to
+// [middleware.WithIgnoredHeaders].
 //
 // keep must be longer than middleware.WithWait plus middleware.WithOutageWait. Otherwise the record
 // can expire while a duplicate waits behind another request, and that duplicate runs the handler again.
@@ -157,9 +159,9 @@ func WithRepeatable() Option {
 // Locker, or [NewWithStore].
 //
 // If a handler does not call Save, for example because its input is invalid, its response
-// is recorded as with [WithRepeatable]. If that response has a 2xx status, the guard's observer
-// receives a warning. A 4xx response is also recorded if it follows a rolled-back Save of another
-// status.
+// is recorded as with [WithRepeatable], so a retry after a 400 or a 404 gets a replay. If the
+// handler's response has a 2xx status, the guard's observer receives a warning. A 4xx response is
+// also recorded if it follows a rolled-back Save of another status.
 func WithTransactions() Option {
 	return base.Option(nil, func(c *config) {
 		c.transactional = true

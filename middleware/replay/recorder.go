@@ -55,7 +55,8 @@ var (
 
 // For returns a Recorder in the store of l: Redis for redislock and redsynclock, PostgreSQL for
 // pglock, and this process's memory for memlock. zklock cannot store records; pass an additional
-// Locker for it. The error lists every invalid argument.
+// Locker for it. For another database, implement [records.Store] and call [NewWithStore]. The
+// error lists every invalid argument.
 //
 // By default, the Recorder records only requests with an Idempotency-Key, and no 5xx; see
 // [WithRequiredKey] and [Storable]. Give the guard [middleware.WithCaller], so that a retry with a

@@ -39,8 +39,9 @@ var (
 // holder of that key can overwrite a late commit.
 //
 // If Save fails, it rolls tx back. The error matches [lock.ErrLost] if a later request
-// has taken over. Database errors are wrapped, so after a serialization failure the
-// handler can call Save again in a new transaction.
+// has taken over. Save also fails if the lock's row was deleted from pglock's table. Database
+// errors are wrapped, so after a serialization failure the handler can call Save again in a new
+// transaction.
 func Save(ctx context.Context, tx records.Tx, r Response) error {
 	s, ok := ginctx.Value(ctx, saverKey{}).(*saver)
 	if !ok {

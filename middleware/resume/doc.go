@@ -23,7 +23,7 @@
 // ResponseWriter does not implement the deprecated http.CloseNotifier.
 //
 // All three routes MUST be behind the same authentication. [Resuming] describes the responses, event
-// IDs, limits and failures.
+// IDs, clients and failures.
 //
 // [Resuming]: https://github.com/reqlock/reqlock/blob/main/docs/reference/resume.md
 package resume

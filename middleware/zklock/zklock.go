@@ -10,7 +10,8 @@
 //
 // A lock is an ephemeral sequential node. The callers of one process queue in
 // order of arrival. Only the first caller has a node, and it watches only the
-// preceding node. A [lock.SameError] only names callers of this process.
+// preceding node. The order of arrival therefore does not hold across processes. A
+// [lock.SameError] only names callers of this process.
 //
 // The session timeout replaces the TTL of [lock.Options], which has no effect.
 // If a lease cannot be renewed, its context is cancelled before the ensemble
@@ -61,6 +62,9 @@ var _ lock.Locker = (*Locker)(nil)
 // "host:port", or a host with the port 2181. New connects in the background:
 // while the ensemble is unreachable, Acquire returns [lock.ErrUnavailable]. The
 // error of New lists all invalid arguments.
+//
+// The Locker looks up a host name whenever it connects. The first lock under a new root
+// creates 256 fence counters, so the first calls can time out on a busy ensemble.
 //
 // Create one Locker for each process. On SIGTERM, let requests and jobs finish before you call
 // [Locker.Close], as [github.com/reqlock/reqlock] shows. Otherwise they stop halfway.
