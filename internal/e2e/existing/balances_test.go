@@ -1,7 +1,6 @@
 package existing_test
 
 import (
-	"context"
 	"database/sql"
 	"fmt"
 	"net/http"
@@ -59,20 +58,6 @@ func TestCheckoutNeedsNoCoupon(t *testing.T) {
 const twoAccounts = "CREATE TABLE accounts (id uuid PRIMARY KEY, balance bigint);" +
 	"INSERT INTO accounts VALUES ('" + ann + "', 100), ('" + bob + "', 100)"
 
-// commitTransfer calls changeBalances as the guide describes.
-func commitTransfer(ctx context.Context, db *sql.DB, payer, payee string, amount int64) error {
-	tx, err := db.BeginTx(ctx, nil)
-	if err != nil {
-		return err
-	}
-	defer tx.Rollback()
-
-	if err := changeBalances(ctx, tx, payer, payee, amount); err != nil {
-		return err
-	}
-	return tx.Commit()
-}
-
 // readBalances returns the balances of ann and bob.
 func readBalances(t *testing.T, db *sql.DB) (balances string) {
 	require.NoError(t, db.QueryRow("SELECT string_agg(balance::text, ' ' ORDER BY id) FROM accounts").Scan(&balances))
@@ -92,12 +77,32 @@ func TestOnlyAValidTransferMovesMoney(t *testing.T) {
 		{"negative amount", ann, bob, -10, errAmount},
 		{"to the payer in another spelling", ann, strings.ToUpper(ann), 10, nil},
 	} {
-		assert.ErrorIs(t, commitTransfer(t.Context(), db, tt.payer, tt.payee, tt.amount), tt.err, tt.name)
+		assert.ErrorIs(t, changeBalances(t.Context(), db, tt.payer, tt.payee, tt.amount), tt.err, tt.name)
 		require.Equal(t, "100 100", readBalances(t, db), tt.name)
 	}
 
-	require.NoError(t, commitTransfer(t.Context(), db, ann, bob, 100))
+	require.NoError(t, changeBalances(t.Context(), db, ann, bob, 100))
 	assert.Equal(t, "0 200", readBalances(t, db))
+}
+
+func TestRetryAfterAFailedCommitDoesNotTransfer(t *testing.T) {
+	// The handler cannot distinguish this failure from a commit whose reply was lost.
+	db := openDatabase(t, twoAccounts,
+		"CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE division_by_zero; END'",
+		"CREATE CONSTRAINT TRIGGER at_commit AFTER UPDATE ON accounts INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fail()")
+	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
+		return addTransfers(router, locks, userKey, user, func(c *gin.Context) {
+			assert.Error(t, changeBalances(c.Request.Context(), db, ann, bob, 10))
+			c.Status(http.StatusServiceUnavailable)
+		})
+	})
+	transfer := func(pod int) sitetest.Answer {
+		return post(pod, "/transfers", jsonBody, sitetest.Set("X-User", ann), sitetest.Set("Idempotency-Key", "a"),
+			sitetest.Body(`{"to":"`+bob+`"}`))
+	}
+
+	require.Equal(t, http.StatusServiceUnavailable, transfer(0).StatusCode)
+	assert.Contains(t, transfer(1).Text, "outcome_unknown")
 }
 
 // If only the payer is locked, as for a busy payee, the two transactions run concurrently.
@@ -108,8 +113,8 @@ func TestOppositePaymentsDoNotDeadlockInPostgreSQL(t *testing.T) {
 		"CREATE TRIGGER slow AFTER UPDATE ON accounts FOR EACH ROW EXECUTE FUNCTION pause()")
 
 	var both sync.WaitGroup
-	both.Go(func() { assert.NoError(t, commitTransfer(t.Context(), db, ann, strings.ToUpper(bob), 30)) })
-	both.Go(func() { assert.NoError(t, commitTransfer(t.Context(), db, bob, ann, 5)) })
+	both.Go(func() { assert.NoError(t, changeBalances(t.Context(), db, ann, strings.ToUpper(bob), 30)) })
+	both.Go(func() { assert.NoError(t, changeBalances(t.Context(), db, bob, ann, 5)) })
 	both.Wait()
 
 	assert.Equal(t, "75 125", readBalances(t, db))

@@ -20,6 +20,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
+	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 // This file holds the code of keys.md and several-keys.md in docs/guides, and the test of keys in testing.md.
@@ -60,10 +61,18 @@ func addTransfers(router *gin.Engine, locks lock.Locker, key, user keyfuncs.Func
 
 var errAmount = errors.New("the amount must be positive and within the balance")
 
-func changeBalances(ctx context.Context, tx *sql.Tx, payer, payee string, amount int64) error {
+func changeBalances(ctx context.Context, db *sql.DB, payer, payee string, amount int64) error {
 	if amount <= 0 {
 		return errAmount
 	}
+
+	txCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Minute) // ctx must not cancel the commit.
+	defer cancel()
+	tx, err := db.BeginTx(txCtx, nil)
+	if err != nil {
+		return err
+	}
+	defer tx.Rollback()
 
 	// Without a fixed order, opposite transfers can deadlock in PostgreSQL.
 	const lockRows = "SELECT id FROM accounts WHERE id IN ($1, $2) ORDER BY id FOR NO KEY UPDATE"
@@ -79,7 +88,15 @@ func changeBalances(ctx context.Context, tx *sql.Tx, payer, payee string, amount
 	if balance < 0 {
 		return errAmount
 	}
-	return tx.QueryRowContext(ctx, add, amount, payee).Scan(&balance) // sql.ErrNoRows for an unknown payee
+	if err := tx.QueryRowContext(ctx, add, amount, payee).Scan(&balance); err != nil {
+		return err // sql.ErrNoRows for an unknown payee
+	}
+
+	if err := tx.Commit(); err != nil {
+		replay.MarkUnknown(ctx) // The money may have moved, so a retry must not transfer again.
+		return err
+	}
+	return nil
 }
 
 type keyLogger struct {
