@@ -81,8 +81,10 @@
 // CORS. Outer middleware still logs the handler's status, and can find the context cancelled.
 //
 // On HTTP/2, after an outer timeout, or if outer middleware hides the connection, the guard can abort
-// instead of sending that denial, and a browser can then repeat the request. An EventSource does not
-// reconnect after a denial, so flush a stream's header first.
+// instead of sending that denial, and a browser can then repeat the request.
+//
+// An EventSource reconnects after an abort, but not after a denial. If it must reconnect, flush the
+// header at the start of the stream, so that no denial can replace the response.
 //
 // # Whole responses
 //

@@ -29,9 +29,10 @@ import (
 // handler uses the leader's context. Any cancellation of that context, except a
 // disconnect, stops the handler for all clients.
 //
-// If the leader's process dies, followers of an event stream get an error event before the
-// abort. If the key is still locked after one TTL, followers wait for at most one more TTL,
-// or for WithWait if that is longer.
+// If the leader's process dies, the guard aborts the responses that followers have begun to
+// receive, and first adds an error event to an event stream. Followers that have received nothing
+// wait one TTL for the lock to expire. If the key is then still locked, they wait for at most one
+// more TTL, or for WithWait if that is longer.
 //
 // A shared event stream gets "X-Accel-Buffering: no" for nginx, unless the handler has
 // set that header.

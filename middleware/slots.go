@@ -28,11 +28,12 @@ import (
 // On HTTP/1, a disconnect does not end the wait either if the request has Expect, a chunked body or a
 // body above 1 MiB, because net/http detects a disconnect only after the body has been read.
 //
-// [WithTTL] also applies to the slot, and if guards share a pool, the longest TTL applies. If the slot
-// cannot be renewed, the handler's context is cancelled with [lock.ErrLost]. If the pool's store is
-// unavailable, the request is rejected as [Unavailable], after [WithOutageWait]. With [WithFallback],
-// each process instead uses a pool of the same size in its own memory. A request that waits for the
-// store of its records or quotas releases its slot, and then queues again.
+// [WithTTL] also applies to the slot, and if guards in one process share a pool, the longest TTL
+// applies. If the slot cannot be renewed, the handler's context is cancelled with [lock.ErrLost].
+// If the pool's store is unavailable, the request is rejected as [Unavailable], after
+// [WithOutageWait]. With [WithFallback], each process instead uses a pool of the same size in its
+// own memory. A request that waits for the store of its records or quotas releases its slot, and
+// then queues again.
 //
 // A guard has one pool. To use several pools, nest guards in the same order on every route.
 func WithSlots(p *slots.Pool, tenant keyfuncs.Func) Option {

@@ -28,8 +28,9 @@ import (
 // as [Interrupted] if it waits for the key, or arrives within a minute. The parameter needs
 // [WithResume]; otherwise Stop ends nothing and warns. With [WithJoin], also use [WithReplay].
 // Without it, equal requests with different names share one handler and stop together, and Stop warns.
-// Redis keeps the latest 128 named Stops per user and key, and a process without Redis keeps 50,000 in
-// total. A failover of Redis can discard a Stop, and the handler then continues.
+// Redis keeps the latest 128 named Stops per user and key, and a process without Redis keeps 50,000
+// in total. The request of an older Stop can run. A failover of Redis can discard a Stop, and the
+// handler then continues.
 //
 // Without the parameter, Stop calls [Guard.Interrupt] for the key of r. With [WithJoin], it then
 // waits up to a second for the release, so that the client's next request cannot join the stopped one.

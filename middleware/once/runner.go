@@ -40,7 +40,8 @@ var validName = regexp.MustCompile(`^[\w.-]{1,64}$`)
 // an ID can arrive again and the duration of the function. The record of a success cannot be
 // deleted, so until it expires, only another ID runs the function again.
 //
-// With memlock, records are evicted, with a warning, beyond 100,000 records or 64 MiB.
+// memlock keeps at most 100,000 records or 64 MiB. Beyond that, it removes records and warns, and
+// their IDs can run again.
 func New(l lock.Locker, name string, keep time.Duration, opts ...Option) (*Runner, error) {
 	r := &Runner{config: config{store: l, observer: lock.LogTo(nil)}, locks: l, name: name, keep: keep}
 

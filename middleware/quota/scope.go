@@ -23,7 +23,8 @@ type Scope struct {
 	Name string
 
 	// Subject returns the owner of the quota. Use [keyfuncs.Const] for the whole service. Subject
-	// is not called for a request without limits in this scope.
+	// is not called for a request without limits in this scope. If you change the value that Subject
+	// returns for an owner, that owner's usage starts at zero.
 	Subject keyfuncs.Func
 
 	// Limits returns the limits of a request; an empty list means unlimited. If a limit is

@@ -101,9 +101,9 @@ var _ lock.Locker = (*Locker)(nil)
 // own pools for locks, which is slower. To avoid that, add the hooks of a Cluster
 // client in the NewClient function of its options.
 //
-// Each new connection calls the credentials provider, which must cache its result unless it is
-// a StreamingCredentialsProvider. After an outage, the Locker repeats up to 1,024 failed
-// releases. Further locks stay until they expire.
+// A Dialer's connections must support deadlines. Each new connection calls the credentials
+// provider, which must cache its result unless it is a StreamingCredentialsProvider. After an
+// outage, the Locker repeats up to 1,024 failed releases. Further locks stay until they expire.
 //
 // Do not pass a [redis.Ring], because a key can then have two holders. That can also happen if
 // Redis loses locks in a restart, because this Locker has no grace period.

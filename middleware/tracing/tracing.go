@@ -4,8 +4,8 @@
 // the request's context, and come from that span's TracerProvider. A request without a sampled
 // span gets none. Spans never contain keys or error texts, because both can identify users.
 //
-// The wait has the attributes reqlock.route, reqlock.acquired and reqlock.fallback. The slot
-// wait has reqlock.pool and reqlock.acquired, and the hold has reqlock.route and
+// Every span has the attribute reqlock.route. The wait also has reqlock.acquired and
+// reqlock.fallback, the slot wait has reqlock.pool and reqlock.acquired, and the hold has
 // reqlock.fence. A failed span has the error.type unavailable, lost or release_failed.
 //
 // See https://github.com/reqlock/reqlock/blob/main/docs/operation/metrics.md#tracing.
