@@ -238,6 +238,18 @@ func TestChatWithTwoRoutesRunsARetryButNotADuplicate(t *testing.T) {
 	assert.EqualValues(t, 3, s.model.calls.Load())
 }
 
+func TestChatWithTwoRoutesStaysDeleted(t *testing.T) {
+	t.Parallel()
+	s := &chatService{}
+	s.startOnRedis(t)
+	require.Equal(t, "1: tea[done]", s.askOnTwoRoutes(0, "tea?"))
+	require.Equal(t, http.StatusNoContent, s.sendDelete(t, 1))
+
+	assert.Equal(t, "[error]No such chat.", s.askOnTwoRoutes(0, "milk?"))
+	assert.Equal(t, storedChat{deleted: true}, s.load("ann/1"))
+	assert.EqualValues(t, 1, s.model.calls.Load())
+}
+
 func (s *chatService) hasWaiter(t *testing.T) bool {
 	page, err := s.locks.(lock.Inspector).Inspect(t.Context(), lock.Query{})
 	assert.NoError(t, err)

@@ -171,6 +171,8 @@ func (s *chatService) postQuestion(c *gin.Context) {
 	chat := s.load(chatOf(c))
 	question := questionOf(c)
 	switch {
+	case chat.deleted:
+		c.JSON(http.StatusNotFound, gin.H{"type": "error", "text": "No such chat."})
 	case chat.hasAnswered(question) && chat.changed.After(c.GetTime("arrived")):
 		c.JSON(http.StatusConflict, gin.H{"type": "error", "text": "This question has just been answered."})
 	case chat.endsWith(question):

@@ -17,7 +17,10 @@ import (
 
 func gatewayBudget(locks lock.Locker, user keyfuncs.Func, monthlyTokens int64) (*quota.Budget, error) {
 	limits := func(*http.Request) []quota.Limit {
-		return []quota.Limit{quota.Tokens(monthlyTokens, quota.PerMonth(nil))} // calendar month in UTC
+		return []quota.Limit{
+			quota.Tokens(monthlyTokens, quota.PerMonth(nil)), // calendar month in UTC
+			quota.Concurrent(4),
+		}
 	}
 	budget, err := quota.For(locks, []quota.Scope{{Name: "user", Subject: user, Limits: limits}})
 	return budget, err

@@ -20,11 +20,10 @@ import (
 
 // This file runs the gateway of docs/guides/gateway.md.
 
-// startGateway starts a gateway whose budget covers two calls to the provider.
-func startGateway(t *testing.T, provider http.HandlerFunc) *httptest.Server {
+func startGateway(t *testing.T, monthlyTokens int64, provider http.HandlerFunc) *httptest.Server {
 	upstream, err := url.Parse(sitetest.Serve(t, provider, false).URL)
 	require.NoError(t, err)
-	budget, err := gatewayBudget(sitetest.OpenLocks(t, redistest.Start(t)), user, 2*fakemodel.Chat.Tokens)
+	budget, err := gatewayBudget(sitetest.OpenLocks(t, redistest.Start(t)), user, monthlyTokens)
 	require.NoError(t, err)
 
 	authenticate := func(next http.Handler) http.Handler { return next }
@@ -36,7 +35,7 @@ func startGateway(t *testing.T, provider http.HandlerFunc) *httptest.Server {
 func TestGatewayChargesWithoutALock(t *testing.T) {
 	var calls atomic.Int32
 	finish := make(chan struct{})
-	gateway := startGateway(t, func(w http.ResponseWriter, r *http.Request) {
+	gateway := startGateway(t, 2*fakemodel.Chat.Tokens, func(w http.ResponseWriter, r *http.Request) {
 		calls.Add(1)
 		request, _ := io.ReadAll(r.Body)
 		w.Header().Set("Set-Cookie", "cdn=1")
@@ -76,9 +75,37 @@ func TestGatewayChargesWithoutALock(t *testing.T) {
 	assert.EqualValues(t, 2, calls.Load())
 }
 
+func TestGatewayLimitsConcurrentCallsWithoutAnOutputLimit(t *testing.T) {
+	var calls atomic.Int32
+	gateway := startGateway(t, 1_000_000, func(w http.ResponseWriter, r *http.Request) {
+		calls.Add(1)
+		_, _ = io.ReadAll(r.Body)
+		w.Header().Set("Content-Type", fakemodel.Chat.ContentType)
+		_, _ = io.WriteString(w, fakemodel.Chat.Head)
+		_ = http.NewResponseController(w).Flush()
+		<-r.Context().Done()
+	})
+
+	var statuses []int
+	for i, name := range []string{"ann", "ann", "ann", "ann", "ann", "bob"} {
+		body := fmt.Sprintf(`{"model":"m","stream":true,"messages":[{"role":"user","content":"%d"}]}`, i)
+		r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, gateway.URL+"/v1/chat/completions", nil)
+		require.NoError(t, err)
+		for _, change := range []sitetest.Change{jsonBody, sitetest.Set("X-User", name), sitetest.Body(body)} {
+			change(r)
+		}
+		response, err := gateway.Client().Do(r)
+		require.NoError(t, err)
+		defer response.Body.Close()
+		statuses = append(statuses, response.StatusCode)
+	}
+	assert.Equal(t, []int{200, 200, 200, 200, 429, 200}, statuses)
+	assert.EqualValues(t, 5, calls.Load())
+}
+
 func TestGatewayPassesOnlyNamedHeadersAndRoutes(t *testing.T) {
 	const providerError = `{"error":{"code":"insufficient_quota"}}` // no reason, unlike the budget's denial
-	gateway := startGateway(t, func(w http.ResponseWriter, r *http.Request) {
+	gateway := startGateway(t, 2*fakemodel.Chat.Tokens, func(w http.ResponseWriter, r *http.Request) {
 		assert.Equal(t, "Bearer provider-key", r.Header.Get("Authorization"))
 		assert.NotContains(t, fmt.Sprint(r.URL, r.Header), "private")
 
