@@ -17,9 +17,14 @@ const (
 	keepRecords = 24 * time.Hour // longer than a client resends
 )
 
+var errNoHistory = errors.New("the history is unavailable")
+
 // limitsOf is the only place that sets a user's limits, for sockets, bots and HTTP routes.
 func limitsOf(user string) []quota.Limit {
-	return []quota.Limit{quota.Tokens(200_000, quota.PerDay(nil))}
+	return []quota.Limit{
+		quota.Tokens(200_000, quota.PerDay(nil)),
+		quota.Requests(1000, quota.PerDay(nil)), // A question fills the history even if its call is rejected.
+	}
 }
 
 // A service answers the messages of sockets and bots.
@@ -65,10 +70,8 @@ func (s *service) answerOnce(ctx context.Context, m message, sendPart func(strin
 		if err != nil {
 			return reply{}, err
 		}
-		defer reservation.Settle(ctx, 0) // counts the message; quota.Transport charges its tokens
-
-		// Return no error from here on, because a resend would then call the model again.
-		return s.converse(quota.NewContext(ctx, reservation), m, sendPart), nil
+		defer reservation.Cancel(ctx) // keeps the charge of the model call
+		return s.converse(quota.NewContext(ctx, reservation), m, sendPart)
 	})
 
 	switch {
@@ -76,7 +79,7 @@ func (s *service) answerOnce(ctx context.Context, m message, sendPart func(strin
 		return stored
 	case errors.Is(err, quota.ErrExceeded):
 		return reply{Kind: kindLimit}
-	case errors.Is(err, once.ErrInProgress), errors.Is(err, lock.ErrUnavailable), ctx.Err() != nil:
+	case errors.Is(err, once.ErrInProgress), errors.Is(err, lock.ErrUnavailable), errors.Is(err, errNoHistory), ctx.Err() != nil:
 		return reply{Kind: kindBusy}
 	}
 	log.Printf("no answer: %q", err)
@@ -84,29 +87,48 @@ func (s *service) answerOnce(ctx context.Context, m message, sendPart func(strin
 }
 
 // converse saves the question, asks the model, and saves as much of the answer as has arrived.
-func (s *service) converse(ctx context.Context, m message, sendPart func(string)) reply {
+// It returns an error only if it has not called the model, because a resend then runs it again.
+func (s *service) converse(ctx context.Context, m message, sendPart func(string)) (reply, error) {
 	turns, err := s.history.saveQuestion(ctx, m)
+	if errors.Is(err, errDeleted) || errors.Is(err, errTooLong) {
+		return reply{}, err
+	}
 	if err != nil {
 		log.Printf("question not saved: %q", err)
-		return reply{Kind: ending(ctx, err)}
+		return reply{}, errNoHistory
 	}
 
 	text, err := s.model.ask(ctx, turns, sendPart)
+	if errors.Is(err, errNotSent) && errors.Is(err, lock.ErrUnavailable) {
+		return reply{}, err
+	}
 	last := reply{Kind: ending(ctx, err), Text: text}
 	if last.Kind == kindFailed {
 		log.Printf("incomplete answer: %q", errors.Join(err, context.Cause(ctx)))
 	}
-	if errors.Is(context.Cause(ctx), lock.ErrLost) {
-		return reply{Kind: kindFailed, Text: text} // Do not save: another message can hold the chat.
-	}
 
-	saving, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second) // also after a Stop
-	defer cancel()
-	if err := s.history.saveAnswer(saving, m, turns, last); err != nil {
+	if err := s.saveAnswer(ctx, m, last); err != nil {
 		log.Printf("answer not saved: %q", err)
-		return reply{Kind: kindFailed, Text: text}
+		last.Kind = kindFailed
 	}
-	return last
+	return last, nil
+}
+
+// saveAnswer tries for five seconds, also after a Stop, so that a short outage does not lose a paid answer.
+func (s *service) saveAnswer(ctx context.Context, m message, last reply) error {
+	saving, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
+	defer cancel()
+
+	for {
+		if cause := context.Cause(ctx); errors.Is(cause, lock.ErrLost) {
+			return cause // Another message can hold the chat.
+		}
+		err := s.history.saveAnswer(saving, m, last)
+		if err == nil || saving.Err() != nil {
+			return err
+		}
+		time.Sleep(200 * time.Millisecond)
+	}
 }
 
 // ending returns the kind of the last reply to an answer that has ended with err.

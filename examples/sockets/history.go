@@ -4,11 +4,13 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"time"
 
 	"github.com/redis/go-redis/v9"
 )
 
 const (
+	keepChats   = 30 * 24 * time.Hour // after the last change
 	maxTurns    = 50
 	maxQuestion = 30_000 // bytes; enough for the 10,000 characters that page.js allows
 
@@ -68,8 +70,16 @@ func (h redisHistory) saveQuestion(ctx context.Context, m message) ([]turn, erro
 	return turns, h.save(ctx, m, turns)
 }
 
-// saveAnswer completes the turns that saveQuestion has returned.
-func (h redisHistory) saveAnswer(ctx context.Context, m message, turns []turn, last reply) error {
+// saveAnswer completes the last turn, if it still has the question of m. It is safe to repeat.
+func (h redisHistory) saveAnswer(ctx context.Context, m message, last reply) error {
+	turns, err := h.load(ctx, m)
+	if err != nil {
+		return err
+	}
+	if len(turns) == 0 || turns[len(turns)-1].ID != m.ID {
+		return errors.New("the chat has changed")
+	}
+
 	answered := &turns[len(turns)-1]
 	answered.Answer = last.Text
 	answered.Ending = last.Kind
@@ -81,10 +91,10 @@ func (h redisHistory) save(ctx context.Context, m message, turns []turn) error {
 	if err != nil {
 		return err
 	}
-	return h.client.Set(ctx, historyName(m), data, 0).Err()
+	return h.client.Set(ctx, historyName(m), data, keepChats).Err()
 }
 
 // delete also succeeds for a chat that is already deleted, because a client can resend its deletion.
 func (h redisHistory) delete(ctx context.Context, m message) error {
-	return h.client.Set(ctx, historyName(m), deletedMark, 0).Err()
+	return h.client.Set(ctx, historyName(m), deletedMark, keepChats).Err()
 }

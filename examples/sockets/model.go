@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"regexp"
@@ -22,6 +23,8 @@ const (
 
 // openAIModel matches names such as gpt-5, openai/o3 and ft:gpt-4.1, but not gpt-oss, which other servers run.
 var openAIModel = regexp.MustCompile(`^(openai/|ft:)?(gpt-|o)\d`)
+
+var errNotSent = errors.New("the model call was not sent")
 
 type model struct {
 	client openai.Client
@@ -60,7 +63,7 @@ func (m model) ask(ctx context.Context, turns []turn, sendPart func(string)) (st
 
 	// The SDK reports the budget's rejection like a provider's 429.
 	if reservation, ok := quota.From(ctx); ok && reservation.Rejected() != nil {
-		return "", reservation.Rejected()
+		return "", errors.Join(errNotSent, reservation.Rejected())
 	}
 	if finishReason == "" && stream.Err() != nil {
 		return text.String(), stream.Err()

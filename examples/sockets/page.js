@@ -212,6 +212,9 @@ element("delete").onclick = () => {
   if (confirm("Delete this chat?")) send({ chat, id: newID(), delete: true });
 };
 
+// Another tab can have changed the chat.
+document.onvisibilitychange = () => document.hidden || loadHistory();
+
 setInterval(repeatStop, pause);
 connect();
 loadHistory();

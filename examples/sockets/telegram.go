@@ -44,12 +44,14 @@ type update struct {
 			ID    int64 `json:"id"`
 			IsBot bool  `json:"is_bot"`
 		} `json:"from"`
+		SenderChat *struct{} `json:"sender_chat"` // set if a channel has written, with a placeholder in From
 	} `json:"message"`
 }
 
 // isUsersText reports whether u is a person's new text. Answering a bot could start an endless exchange.
 func (u update) isUsersText() bool {
-	return u.Message.Text != "" && u.Message.From.ID != 0 && !u.Message.From.IsBot
+	fromPerson := u.Message.From.ID != 0 && !u.Message.From.IsBot && u.Message.SenderChat == nil
+	return fromPerson && u.Message.Text != ""
 }
 
 func (u update) message() message {

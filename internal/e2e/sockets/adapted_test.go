@@ -13,7 +13,7 @@ import (
 func TestAdaptedService(t *testing.T) {
 	t.Parallel()
 	binary := buildAdapted(t,
-		"quota.Tokens(200_000, quota.PerDay(nil))", "quota.Requests(3, quota.PerDay(nil)), quota.Concurrent(1)",
+		"quota.Requests(1000, quota.PerDay(nil))", "quota.Requests(3, quota.PerDay(nil)), quota.Concurrent(1)",
 		"maxAnswer   = 5 * time.Minute", "maxAnswer = 5 * time.Second",
 		`"bob-token": "bob"`, `"eve-token": "telegram:7"`,
 		"func (h redisHistory) delete(ctx context.Context, m message) error {", `func (h redisHistory) delete(ctx context.Context, m message) error {

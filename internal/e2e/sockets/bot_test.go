@@ -46,7 +46,7 @@ func TestWebhookAnswersOnlyAUsersText(t *testing.T) {
 		assert.Equal(t, http.StatusUnauthorized, a.callWebhook(secret, update))
 	}
 	assert.Equal(t, http.StatusBadRequest, a.callWebhook(webhookSecret, "tea?"))
-	for _, change := range [][2]string{{`"is_bot":false`, `"is_bot":true`}, {`"message"`, `"edited_message"`}, {`"text"`, `"caption"`}, {`"from"`, `"sender_chat"`}} {
+	for _, change := range [][2]string{{`"is_bot":false`, `"is_bot":true`}, {`"message"`, `"edited_message"`}, {`"text"`, `"caption"`}, {`"from"`, `"sender_chat":{"id":-1},"from"`}} {
 		assert.Equal(t, http.StatusOK, a.callWebhook(webhookSecret, strings.Replace(update, change[0], change[1], 1)))
 	}
 

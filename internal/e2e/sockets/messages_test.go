@@ -205,17 +205,39 @@ func TestResendAfterACrashDoesNotPayAgain(t *testing.T) {
 	assert.Equal(t, []string{"slow?", "milk?"}, s.model.calls())
 }
 
+// setHistoryOutage lets Redis refuse the history, while it still serves reqlock.
+func (s *site) setHistoryOutage(on bool) {
+	keys := map[bool]string{true: "~reqlock:*", false: "~*"}[on]
+	require.NoError(s.t, s.redis.Client().Do(s.t.Context(), "ACL", "SETUSER", "default", "resetkeys", keys).Err())
+}
+
+func TestShortOutageOfTheHistoryLosesNoMessage(t *testing.T) {
+	s, a, _ := start(t)
+	ann := a.connect("ann")
+	s.setHistoryOutage(true)
+	assert.Equal(t, "[busy]", ann.ask(question("m1", "slow?")))
+	s.setHistoryOutage(false)
+	ann.start(question("m1", "slow?"))
+
+	s.setHistoryOutage(true)
+	require.NoError(t, s.redis.Client().ACLLogReset(t.Context()).Err())
+	s.model.release()
+	require.Eventually(t, func() bool { return len(s.redis.Client().ACLLog(t.Context(), 1).Val()) > 0 }, patience, 10*time.Millisecond)
+	s.setHistoryOutage(false)
+
+	assert.Equal(t, "[done]1: slow", ann.last().String())
+	assert.Equal(t, []string{"slow? [done]1: slow"}, a.history("ann", "1"))
+}
+
 func TestAnswerThatIsNotSavedFails(t *testing.T) {
 	s, a, _ := start(t)
 	ann := a.connect("ann")
 	ann.start(question("m1", "slow?"))
 
-	// Redis now refuses the history, and still serves reqlock.
-	require.NoError(t, s.redis.Client().Do(t.Context(), "ACL", "SETUSER", "default", "resetkeys", "~reqlock:*").Err())
+	s.setHistoryOutage(true)
 	s.model.release()
 	assert.Equal(t, "[failed]1: slow", ann.last().String())
 	assert.Equal(t, "[failed]1: slow", ann.ask(question("m1", "slow?")))
-	assert.Equal(t, "[failed]", ann.ask(question("m2", "tea?")))
 	assert.Equal(t, "[failed]", ann.ask(deletion))
 	assert.Len(t, s.model.calls(), 1)
 }
