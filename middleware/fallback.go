@@ -40,10 +40,10 @@ import (
 // cannot be renewed within its TTL, the handler's context is cancelled.
 // [lock.FallbackBegan], [lock.FallbackEnded] and [lock.Acquired] report its use.
 //
-// On the fallback, records are neither stored nor read, so a retry runs again, even if its first request
-// finished before the outage. Do not give a fallback to a payment, or to another route with its key.
-// With this option, preset.Webhook also needs [WithDetach]. If a quota's store is down too, requests
-// with a calendar limit such as quota.PerDay still get 503.
+// On the fallback, nothing is recorded, so a retry runs again. While the store is down, so does the
+// retry of a request that finished earlier. Do not give a fallback to a payment, or to another route
+// with its key. With this option, preset.Webhook also needs [WithDetach]. If a quota's store is down
+// too, requests with a calendar limit such as quota.PerDay still get 503.
 func WithFallback(l lock.Locker) Option {
 	return base.Option(required("WithFallback: the lock.Locker", l), func(c *config) { c.fallbackLocks = l })
 }
