@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -37,8 +38,11 @@ type redisHistory struct{ client *redis.Client }
 // historyName contains the user, so a client that names another user's chat gets a chat of its own.
 func historyName(m message) string { return "turns:" + m.chatKey() }
 
-func (h redisHistory) load(ctx context.Context, m message) (turns []turn, err error) {
-	data, err := h.client.Get(ctx, historyName(m)).Result()
+func (h redisHistory) load(ctx context.Context, m message) ([]turn, error) {
+	return decodeTurns(h.client.Get(ctx, historyName(m)).Result())
+}
+
+func decodeTurns(data string, err error) (turns []turn, _ error) {
 	switch {
 	case errors.Is(err, redis.Nil):
 		return []turn{}, nil
@@ -57,41 +61,51 @@ func (h redisHistory) saveQuestion(ctx context.Context, m message) ([]turn, erro
 	if len(m.Text) > maxQuestion {
 		return nil, errTooLong
 	}
-	turns, err := h.load(ctx, m)
-	if err != nil {
-		return nil, err
-	}
 
-	// A new attempt replaces its unanswered question.
-	if last := len(turns) - 1; last >= 0 && turns[last].Question == m.Text && turns[last].Answer == "" {
-		turns = turns[:last]
-	}
-	turns = append(turns, turn{ID: m.ID, Question: m.Text})
-	return turns, h.save(ctx, m, turns)
+	return h.update(ctx, m, func(turns []turn) []turn {
+		// A new attempt replaces its unanswered question.
+		if last := len(turns) - 1; last >= 0 && turns[last].Question == m.Text && turns[last].Answer == "" {
+			turns = turns[:last]
+		}
+		return append(turns, turn{ID: m.ID, Question: m.Text})
+	})
 }
 
-// saveAnswer completes the last turn, if it still has the question of m. It is safe to repeat.
+// saveAnswer completes the turn of m, and adds that turn if Redis has lost it. It is safe to repeat.
 func (h redisHistory) saveAnswer(ctx context.Context, m message, last reply) error {
-	turns, err := h.load(ctx, m)
-	if err != nil {
-		return err
-	}
-	if len(turns) == 0 || turns[len(turns)-1].ID != m.ID {
-		return errors.New("the chat has changed")
-	}
-
-	answered := &turns[len(turns)-1]
-	answered.Answer = last.Text
-	answered.Ending = last.Kind
-	return h.save(ctx, m, turns)
+	answered := turn{ID: m.ID, Question: m.Text, Answer: last.Text, Ending: last.Kind}
+	_, err := h.update(ctx, m, func(turns []turn) []turn {
+		for i, saved := range slices.Backward(turns) {
+			if saved.ID == m.ID && saved.Question == m.Text {
+				turns[i] = answered
+				return turns
+			}
+		}
+		return append(turns, answered)
+	})
+	return err
 }
 
-func (h redisHistory) save(ctx context.Context, m message, turns []turn) error {
-	data, err := json.Marshal(turns[max(0, len(turns)-maxTurns):])
-	if err != nil {
+// update saves the result of change, unless the chat has changed meanwhile. The chat's lock is not enough,
+// because a write that has timed out can still reach Redis later.
+func (h redisHistory) update(ctx context.Context, m message, change func([]turn) []turn) (turns []turn, err error) {
+	name := historyName(m)
+	err = h.client.Watch(ctx, func(tx *redis.Tx) error {
+		old, err := decodeTurns(tx.Get(ctx, name).Result())
+		if err != nil {
+			return err
+		}
+
+		turns = change(old)
+		data, err := json.Marshal(turns[max(0, len(turns)-maxTurns):])
+		if err != nil {
+			return err
+		}
+
+		_, err = tx.TxPipelined(ctx, func(pipe redis.Pipeliner) error { return pipe.Set(ctx, name, data, keepChats).Err() })
 		return err
-	}
-	return h.client.Set(ctx, historyName(m), data, keepChats).Err()
+	}, name)
+	return turns, err
 }
 
 // delete also succeeds for a chat that is already deleted, because a client can resend its deletion.

@@ -229,6 +229,32 @@ func TestShortOutageOfTheHistoryLosesNoMessage(t *testing.T) {
 	assert.Equal(t, []string{"slow? [done]1: slow"}, a.history("ann", "1"))
 }
 
+func TestAnswerIsSavedAfterRedisHasLostItsQuestion(t *testing.T) {
+	s, a, _ := start(t)
+	ann := a.connect("ann")
+	ann.start(question("m1", "slow?"))
+
+	require.NoError(t, s.redis.Client().Del(t.Context(), s.redis.Keys("turns:*")...).Err())
+	s.model.release()
+	assert.Equal(t, "[done]1: slow", ann.last().String())
+	assert.Equal(t, []string{"slow? [done]1: slow"}, a.history("ann", "1"))
+}
+
+func TestLateWriteDoesNotCreateADeletedChatAgain(t *testing.T) {
+	s, a, b := start(t)
+	ann := a.connect("ann")
+	ann.start(question("m1", "slow?"))
+
+	// A deletion arrives between the read and the write of the history, as it can after the lock has expired.
+	a.link.Late(`"question":"slow?"`, 2*time.Second)
+	s.model.release()
+	require.Eventually(t, func() bool { return s.redis.Commands("watch")["watch"] >= 2 }, patience, 10*time.Millisecond)
+	require.NoError(t, s.redis.Client().Set(t.Context(), s.redis.Keys("turns:*")[0], "deleted", 0).Err())
+
+	assert.Equal(t, "[failed]1: slow", ann.last().String())
+	assert.Equal(t, http.StatusGone, b.get("ann", "/chats/1").StatusCode)
+}
+
 func TestAnswerThatIsNotSavedFails(t *testing.T) {
 	s, a, _ := start(t)
 	ann := a.connect("ann")
