@@ -221,3 +221,11 @@ test("a program for 0.21.0", async (t) => {
     assert.equal(new Set(requests.map(({ key }) => key)).size, 1);
   });
 });
+
+test("a program for 0.22.0", async (t) => {
+  await t.test("a transfer whose outcome is unknown reaches the page, and is sent once", async (t) => {
+    const transfer = async (client) => (await client.fetch(`${site}/transfers`, post)).json();
+    const { value, requests } = await simulate(t, [json(409, { code: "outcome_unknown" })], transfer, { idempotent: true });
+    assert.deepEqual([value, requests.length], [{ code: "outcome_unknown" }, 1]);
+  });
+});
