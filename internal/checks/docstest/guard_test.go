@@ -81,7 +81,7 @@ func waitFor(ctx context.Context, background *sync.WaitGroup) error {
 	}
 }
 
-// internal/e2e/guides runs the whole shutdown.
+// internal/e2e/examples runs the whole shutdown.
 func TestShutdownStopsWaitingAtItsTimeLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var background sync.WaitGroup

@@ -1,0 +1,151 @@
+package examples_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/chromedp/chromedp"
+	"github.com/stretchr/testify/assert"
+)
+
+// focus sends the event that a window gets when the user returns to it. Headless windows never lose the focus.
+func (b tab) focus() {
+	b.t.Helper()
+	b.run(`dispatchEvent(new Event("focus"))`)
+}
+
+// typeOn adds text at the cursor of the field.
+func (b tab) typeOn(text string) {
+	b.t.Helper()
+	b.run(fmt.Sprintf(`document.querySelector("#text").focus(); document.execCommand("insertText", false, %q)`, text))
+}
+
+func TestChatPagesReactToTheUser(t *testing.T) {
+	onBothPages(t, map[string]scenario{
+		"pasted code, Enter and a long text": func(t *testing.T, s *site, b tab) {
+			const code = "  def f():\n\n\treturn '你好'\n"
+			b.until(ready)
+			b.enter(code)
+			for _, modifier := range []string{"shiftKey: true", "isComposing: true", "keyCode: 229"} {
+				b.run(`window.ignored = document.querySelector("#text").dispatchEvent(
+					new KeyboardEvent("keydown", { key: "Enter", bubbles: true, cancelable: true, ` + modifier + ` }))`)
+				b.until(`ignored && ` + ready)
+			}
+
+			b.do(chromedp.KeyEvent("\r"))
+			call := s.nextCall()
+			assert.Equal(t, code, call.body.Get("messages.0.content").Str)
+			call.finish("one")
+			b.endsWith(code, "one")
+			b.until(`getComputedStyle(document.querySelector(".user")).whiteSpace === "pre-wrap"`)
+
+			long := strings.Repeat("a", 10_001)
+			b.say(long)
+			b.endsWith(code, "one", "The message is too long. The limit is 10,000 characters.")
+			b.hasText("#text", long)
+		},
+		"Stop before the provider's header, and before its first chunk": func(t *testing.T, s *site, b tab) {
+			b.say("hi")
+			s.nextCall()
+			b.shows("hi")
+			b.doubleClick("#stop")
+			b.endsWith("hi", "Stopped.")
+			b.hasText("#text", "")
+
+			s.earlyHeader.Store(true)
+			b.say("more")
+			assert.Equal(t, `["hi\n\nmore"]`, s.nextCall().prompt)
+			b.hasText("#text", "")
+			b.doubleClick("#stop")
+			b.endsWith("hi", "more", "Stopped.")
+			s.untilKeysHeld(0)
+
+			reload(s, b)
+			b.endsWith("hi", "Stopped.", "more", "Stopped.")
+		},
+		"a rejection long after the provider's header": func(t *testing.T, s *site, b tab) {
+			s.earlyHeader.Store(true)
+			b.say("hi")
+			call := s.nextCall()
+			b.hasText("#text", "")
+			call.words <- overflow
+			b.endsWith("hi", chatTooLong)
+			b.hasText("#text", "hi")
+
+			b.say("more")
+			s.nextCall().finish("one")
+			b.endsWith("hi"+leftOut, "more", "one")
+		},
+		"Send empties the field, and the answer keeps new text": func(t *testing.T, s *site, b tab) {
+			b.say("yes")
+			call := s.nextCall()
+			b.hasText("#text", "")
+
+			b.typeOn("yes")
+			call.finish("one")
+			b.endsWith("yes", "one")
+			b.hasText("#text", "yes")
+		},
+		"a failure restores the question once, before new text": func(t *testing.T, s *site, b tab) {
+			const both = "Plan a week in Oslo\n\nWhat does it cost?"
+			b.until(ready)
+			b.skipPauses()
+			s.offline.Store(true)
+			b.say("Plan a week in Oslo")
+			b.typeOn("What does it cost?")
+			b.until(`skipped > 180_000`)
+
+			s.offline.Store(false)
+			b.endsWith(notSent)
+			b.hasText("#text", both)
+
+			b.doubleClick("#send")
+			call := s.nextCall()
+			b.typeOn("And in Bergen?")
+			call.words <- overflow
+			b.endsWith(both, chatTooLong)
+			b.hasText("#text", both+"\n\nAnd in Bergen?")
+		},
+		"Stop keeps new text, and does not restore a saved question": func(t *testing.T, s *site, b tab) {
+			b.say("hi")
+			s.nextCall()
+			b.typeOn("a draft")
+
+			b.doubleClick("#stop")
+			b.endsWith("hi", "Stopped.")
+			b.hasText("#text", "a draft")
+		},
+		"a tab catches up when it gets the focus": func(t *testing.T, s *site, b tab) {
+			second := s.open("1")
+			second.until(ready)
+			second.enter("a draft")
+			call := begin(s, b)
+
+			second.focus()
+			second.shows("hi", "one ")
+			call.finish("two")
+			second.endsWith("hi", "one two")
+
+			b.say("more")
+			s.nextCall().finish("three")
+			b.endsWith("hi", "one two", "more", "three")
+			second.focus()
+			second.endsWith("hi", "one two", "more", "three")
+			second.hasText("#text", "a draft")
+		},
+		"a new message scrolls to its answer": func(t *testing.T, s *site, b tab) {
+			const answerIsVisible = `document.querySelector("#log p:last-child").getBoundingClientRect().bottom <= document.querySelector("#text").getBoundingClientRect().top`
+			tall := strings.Repeat("a\n", 80)
+			begin(s, b).finish(tall)
+			b.endsWith("hi", "one "+tall)
+			b.run(`document.querySelector("#log p").scrollIntoView()`)
+			b.until(`!(` + answerIsVisible + `)`)
+
+			b.say("more")
+			s.nextCall().finish(tall)
+			b.endsWith("hi", "one "+tall, "more", tall)
+			b.until(answerIsVisible)
+		},
+	}, func(*site) {})
+}

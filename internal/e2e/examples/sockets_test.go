@@ -1,0 +1,201 @@
+package examples_test
+
+import (
+	"net"
+	"net/http"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/chromedp/chromedp"
+	"github.com/gorilla/websocket"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/e2e/chromium"
+	"github.com/reqlock/reqlock/internal/testkit/proctest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+)
+
+// These tests cover the page of examples/sockets, and the commands of its guide. Package sockets tests its server.
+
+const socketsGuide = "guides/sockets.md"
+
+// askOverSocket returns the last reply to a question.
+func askOverSocket(t *testing.T, addr, text string) (last struct{ Kind, Text string }) {
+	t.Helper()
+	conn, _, err := new(websocket.Dialer).Dial("ws://"+addr+"/socket", http.Header{"Cookie": {"token=ann-token"}})
+	require.NoError(t, err)
+	defer conn.Close()
+
+	require.NoError(t, conn.WriteJSON(map[string]string{"chat": "1", "id": "1", "text": text}))
+	for last.Kind == "" || last.Kind == "text" {
+		require.NoError(t, conn.ReadJSON(&last))
+	}
+	return last
+}
+
+func TestSocketsStartWithOneCommand(t *testing.T) {
+	t.Parallel()
+	addr := redistest.FreeAddr(t)
+	shell := startShell(t, checkout, sample(t, socketsGuide, "sh", "go -C examples/sockets run . "), "serving on http://"+addr,
+		"ADDR="+addr, "REDIS_ADDR=", "OPENAI_API_KEY=", "OPENAI_BASE_URL=", "TELEGRAM_BOT_TOKEN=")
+
+	first := askOverSocket(t, addr, "hello")
+	assert.Equal(t, "done", first.Kind)
+	assert.Contains(t, first.Text, "You wrote: hello")
+	assert.Equal(t, first, askOverSocket(t, addr, "hello"))
+	assert.Equal(t, 1, strings.Count(shell.Output(), "the model was called"))
+	assert.NotRegexp(t, "WARN|ERROR|panic", shell.Output())
+}
+
+func TestSocketsCopyRunsWithoutTheDemo(t *testing.T) {
+	t.Parallel()
+	dir := filepath.Join(t.TempDir(), "mychat")
+	step := strings.ReplaceAll(sample(t, socketsGuide, "sh", "rm demo.go"), "../mychat", dir)
+	startShell(t, checkout, step+"echo the copy is built", "the copy is built")
+	binary := filepath.Join(dir, "mychat")
+
+	cmd := exec.Command(binary)
+	cmd.Env = []string{"ADDR=127.0.0.1:0"}
+	withoutKey := proctest.Start(t, cmd)
+	withoutKey.WaitFor("set OPENAI_API_KEY")
+	assert.Equal(t, 1, withoutKey.ExitCode())
+
+	s := &site{t: t, calls: make(chan modelCall, 1)}
+	s.fixedAnswer.Store(new("an answer"))
+	model := serve(t, http.HandlerFunc(s.serveModel))
+	p := startPod(t, binary, "REDIS_ADDR="+redistest.Start(t).Addr(), "OPENAI_BASE_URL="+model.URL)
+	assert.Equal(t, "an answer", askOverSocket(t, p.addr, "hello").Text)
+	assert.Contains(t, bodyOf(t, p.send(t, "ann", "GET /", "")), "<title>Chat</title>")
+	p.shutDown(t)
+}
+
+// A socketSite is two pods of examples/sockets behind the manual's nginx, and a tab with their page.
+type socketSite struct {
+	*site
+	link *redistest.Proxy // the pods' connection to Redis
+	tab  tab
+}
+
+func startSocketSite(t *testing.T) socketSite {
+	chromium.Parallel(t)
+	s := socketSite{site: &site{t: t, redis: redistest.Start(t), calls: make(chan modelCall, 8)}}
+	t.Cleanup(func() { assert.Empty(t, s.calls, "the model was called too often") })
+
+	s.link = redistest.NewProxy(t, s.redis.Addr())
+	model := serve(t, http.HandlerFunc(s.serveModel))
+	for i := range s.pods {
+		s.pods[i] = startPod(t, buildExample(t, "sockets"), "REDIS_ADDR="+s.link.Addr(), "OPENAI_BASE_URL="+model.URL)
+	}
+
+	addr := redistest.FreeAddr(t)
+	addresses := strings.NewReplacer("127.0.0.1:8080", addr, "127.0.0.1:8081", s.pods[0].addr, "127.0.0.1:8082", s.pods[1].addr)
+	runNginx(t, addresses.Replace(sample(t, "operation/deployment.md", "nginx", "proxy_pass")))
+	_, port, err := net.SplitHostPort(addr)
+	require.NoError(t, err)
+
+	s.page = "http://" + net.JoinHostPort(chromium.Host, port) + "/"
+	s.tab = s.open("1")
+	s.tab.hasText("#status", "") // The socket is open, although the page's origin has a port.
+	return s
+}
+
+// begin sends a message with a double click, and returns when the page shows the first word of the answer.
+func (s socketSite) begin(text string) modelCall {
+	s.t.Helper()
+	s.tab.say(text)
+	call := s.nextCall()
+	call.words <- "one "
+	s.tab.until(`[...document.querySelectorAll(".answer")].at(-1)?.textContent === "one "`)
+	return call
+}
+
+func TestSocketPageReloadsStopsAndDeletes(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	const markup = `<img src=x onerror="console.log(1)">`
+
+	call := s.begin(markup)
+	b.do(chromedp.Reload())
+	b.hasText("#status", "Waiting for the answer…")
+	call.finish(markup)
+	b.shows(markup, "one "+markup)
+
+	s.begin("more")
+	b.do(chromedp.Reload())
+	b.hasText("#status", "Waiting for the answer…")
+	b.doubleClick("#stop")
+	b.shows(markup, "one "+markup, "more", "one ", "Stopped.")
+	b.screenshot()
+
+	b.run(`document.cookie = "token=bob-token"`)
+	b.do(chromedp.Reload())
+	b.say("mine")
+	s.nextCall().finish("yours")
+	b.shows("mine", "yours")
+
+	s.begin("last")
+	b.run(`window.confirm = () => true; document.querySelector("#delete").click()`)
+	s.until(func() bool {
+		search, _ := chromedp.Run(b.ctx, chromedp.Evaluate[string]("location.search")) // fails during the navigation
+		return search != "" && search != "?chat=1"
+	})
+	b.do(chromedp.Navigate(s.page + "?chat=1"))
+	b.shows("This chat is deleted. Please start a new one.")
+
+	b.run(`document.cookie = "token=ann-token"`)
+	b.do(chromedp.Reload())
+	b.shows(markup, "one "+markup, "more", "one ", "Stopped.")
+}
+
+func TestSocketPageDoesNotRepeatAQuickFailure(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	const failed = "The answer failed or is incomplete. Please try again."
+
+	s.nextFailure.Store(&serverError)
+	b.say("hi")
+	s.nextCall()
+	b.shows("hi", failed)
+	b.hasText("#text", "hi")
+
+	// The second click of a double click can come after the failure.
+	b.run(`document.querySelector("#send").dispatchEvent(new MouseEvent("click", { detail: 2, cancelable: true }))`)
+	b.hasText("#text", "hi")
+
+	b.doubleClick("#send")
+	s.nextCall().finish("one")
+	b.shows("hi", "one")
+}
+
+func TestSocketPageSurvivesADeployAndAnOutage(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+
+	call := s.begin("hi")
+	for _, p := range s.pods {
+		p.Terminate()
+		p.WaitFor("shutting down")
+	}
+	call.finish("two")
+	b.shows("hi", "one two")
+	b.hasText("#status", "Connecting…")
+
+	b.say("during the deploy")
+	for _, p := range s.pods {
+		require.Zero(t, p.ExitCode())
+		p.Restart()
+	}
+	s.nextCall().finish("three")
+	b.shows("hi", "one two", "during the deploy", "three")
+
+	s.link.Refuse(true)
+	s.link.CutAll()
+	b.say("during the outage")
+	s.until(func() bool { return strings.Count(s.pods[0].Output()+s.pods[1].Output(), "chat lock:") >= 2 })
+	s.link.Refuse(false)
+	s.nextCall().finish("four")
+	b.shows("hi", "one two", "during the deploy", "three", "during the outage", "four")
+}
