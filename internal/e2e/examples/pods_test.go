@@ -1,4 +1,3 @@
-// Package examples_test runs the programs of docs/guides as a reader does, on two pods.
 package examples_test
 
 import (

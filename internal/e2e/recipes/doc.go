@@ -1,4 +1,3 @@
-// Package recipes tests that reqlock fits into a service that already exists. Installing it must
-// not raise the service's versions, a guard must leave other middleware working, and the recipes in
-// docs/guides must work.
+// Package recipes tests the recipes in docs/guides that add reqlock to an existing service. It also checks
+// that installing reqlock raises none of the service's versions, and that a guard leaves other middleware working.
 package recipes

@@ -1,4 +1,3 @@
-// Package stalls_test runs pods whose stores stall or are slow, and pods that are paused, throttled or overloaded.
 package stalls_test
 
 import (

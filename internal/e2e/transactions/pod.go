@@ -1,7 +1,9 @@
-// Payments is a pod for the test in this directory. Its arguments are the database URL
-// and the listen address. POST /accounts/{account}/payments/{payment} inserts a charge and
-// increments the account's balance. The handler has no protection of its own against
-// duplicates or lost updates.
+// Command transactions is a pod whose tests check that pglock commits a response together with the
+// handler's data, as docs/reference/transactions.md describes.
+//
+// Its arguments are the database URL and the listen address. POST /accounts/{account}/payments/{payment}
+// inserts a charge and increments the account's balance. The handler has no protection of its own
+// against duplicates or lost updates.
 package main
 
 import (

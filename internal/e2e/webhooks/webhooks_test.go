@@ -1,4 +1,3 @@
-// Package webhooks_test sends deliveries that the Standard Webhooks library signs and verifies.
 package webhooks_test
 
 import (

@@ -1,0 +1,3 @@
+// Package billing compares budgets with the bill of a mock provider, which the real SDKs of OpenAI,
+// Anthropic and Google call through quota.Transport.
+package billing

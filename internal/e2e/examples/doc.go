@@ -1,0 +1,3 @@
+// Package examples runs examples/chat and examples/payments as their guides describe, on two pods. It also
+// tests the page and a copy of examples/sockets, the prompt cache, and the deployment behind nginx.
+package examples

@@ -1,0 +1,2 @@
+// Package stalls runs pods whose stores stall or are slow, and pods that are paused, throttled or overloaded.
+package stalls

@@ -1,0 +1,2 @@
+// Package webhooks sends deliveries that the Standard Webhooks library signs and verifies.
+package webhooks
