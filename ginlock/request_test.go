@@ -26,30 +26,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-func TestUnsetValueIsMissing(t *testing.T) {
-	c, _ := gin.CreateTestContext(httptest.NewRecorder())
-	c.Request = request(t, http.MethodPost, "/", "")
-	for range 2 {
-		_, err := ginlock.Value("user")(ginlock.Request(c))
-		require.ErrorIs(t, err, keyfuncs.ErrMissing)
-		c.Set("other", "value") // In the second round, another value is set.
-	}
-}
-
-func TestValueFailsOutsideGin(t *testing.T) {
-	r := request(t, http.MethodPost, "/", "")
-	_, err := ginlock.Value("user")(r)
-	require.ErrorContains(t, err, `ginlock: value "user"`)
-	assert.NotErrorIs(t, err, keyfuncs.ErrMissing)
-	assert.NotErrorIs(t, err, keyfuncs.ErrMalformed)
-
-	g, err := middleware.NewGuard(memlock.New(), ginlock.Value("user"))
-	require.NoError(t, err)
-	w := httptest.NewRecorder()
-	g.Serve(w, r, http.NotFoundHandler())
-	assert.Equal(t, http.StatusInternalServerError, w.Code)
-}
-
 // The copy stays valid after gin has reused its context, and the original request is unchanged.
 func TestRequestIsACopy(t *testing.T) {
 	router := gin.New()

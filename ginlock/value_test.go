@@ -18,6 +18,8 @@ import (
 	"github.com/reqlock/reqlock/ginlock"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
 type (
@@ -156,4 +158,28 @@ func TestIDCausesNoWarning(t *testing.T) {
 		require.NoError(t, err)
 	}
 	assert.Empty(t, log.String())
+}
+
+func TestUnsetValueIsMissing(t *testing.T) {
+	c, _ := gin.CreateTestContext(httptest.NewRecorder())
+	c.Request = request(t, http.MethodPost, "/", "")
+	for range 2 {
+		_, err := ginlock.Value("user")(ginlock.Request(c))
+		require.ErrorIs(t, err, keyfuncs.ErrMissing)
+		c.Set("other", "value") // In the second round, another value is set.
+	}
+}
+
+func TestValueFailsOutsideGin(t *testing.T) {
+	r := request(t, http.MethodPost, "/", "")
+	_, err := ginlock.Value("user")(r)
+	require.ErrorContains(t, err, `ginlock: value "user"`)
+	assert.NotErrorIs(t, err, keyfuncs.ErrMissing)
+	assert.NotErrorIs(t, err, keyfuncs.ErrMalformed)
+
+	g, err := middleware.NewGuard(memlock.New(), ginlock.Value("user"))
+	require.NoError(t, err)
+	w := httptest.NewRecorder()
+	g.Serve(w, r, http.NotFoundHandler())
+	assert.Equal(t, http.StatusInternalServerError, w.Code)
 }

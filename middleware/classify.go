@@ -1,11 +1,8 @@
 package middleware
 
 import (
-	"context"
 	"errors"
-	"fmt"
 	"net/http"
-	"regexp"
 	"strconv"
 	"strings"
 
@@ -199,23 +196,6 @@ func offersTransport(upgrade []string) bool {
 	return len(upgrade) == 1 && (upgrade[0] == "h2c" || upgrade[0] == "TLS/1.2")
 }
 
-// WithVerify rejects a request as [Unverified] if verify returns an error. Use it to check the
-// signature of a webhook; package preset has a complete guard for that. The error is logged at
-// the level Debug, and the client does not see it.
-//
-// The guard calls verify concurrently, before the key function, so a rejected request can neither
-// hold a key nor read or leave a record. verify receives the raw body (see [WithMaxBody]), and
-// must not modify or keep it. The handler can read the same bytes.
-//
-// OPTIONS requests are verified and guarded like all others. Requests that match [WithSkip], and
-// the routes of [Guard.Stop] and [Guard.Resume], are not verified.
-func WithVerify(verify func(r *http.Request, body []byte) error) Option {
-	return base.Option(required("WithVerify: the function", verify), func(c *config) {
-		c.verifyReplaced = c.verify != nil
-		c.verify = verify
-	})
-}
-
 // skips reports whether r goes directly to the handler. With WithVerify, a forged request must not
 // get there by choosing its method.
 func (g *Guard) skips(r *http.Request) bool {
@@ -223,133 +203,4 @@ func (g *Guard) skips(r *http.Request) bool {
 		return true
 	}
 	return g.skip != nil && g.skip(r)
-}
-
-// verify calls the function of WithVerify.
-func (req *request) verify() error {
-	if req.guard.verify == nil {
-		return nil
-	}
-
-	body, _, err := req.wholeBody(true)
-	if err != nil {
-		return err
-	}
-	if err := req.guard.verify(req.view(req.r.Context()), body); err != nil {
-		return deny(Unverified, "", err)
-	}
-	return nil
-}
-
-// WithCaller sets the function that names the authenticated user of a request.
-// The guard then compares the caller, method, host, URL, body, Origin, Accept,
-// Accept-Charset, Accept-Encoding, Accept-Language, Content-Type, Content-Encoding
-// and Content-Language, and no other header. Requests stay equal behind any proxy
-// and across a token refresh, unless the token is in the URL or the body. For the
-// default comparison see [Fingerprint].
-//
-// For a guest, the caller must be a random ID, such as a [keyfuncs.Cookie] that you set
-// with the page. With an IP address or a constant, guests can get each other's responses.
-//
-// If another header changes the response, such as a tenant or an API version,
-// include it in the caller with [keyfuncs.Join]. The guard treats an error or an
-// empty value like that of the key function. WithCaller has no effect without
-// [WithJoin], [WithReplay] or [WithInterrupt].
-func WithCaller(caller keyfuncs.Func) Option {
-	return base.Option(required("WithCaller: the function", caller), func(c *config) { c.caller = caller })
-}
-
-var headerName = regexp.MustCompile(`^[\w.-]+$`)
-
-// WithIgnoredHeaders extends the list of headers that [Fingerprint] ignores. Names
-// are case-insensitive and have no wildcards. Repeated options add up. Origin is
-// always compared.
-//
-// Never ignore a header that identifies the user or changes the response. To
-// accept refreshed credentials, use [WithCaller].
-func WithIgnoredHeaders(names ...string) Option {
-	return func(c *config) (err error) {
-		for _, name := range names {
-			if !headerName.MatchString(name) {
-				err = errors.Join(err, fmt.Errorf("middleware: WithIgnoredHeaders: %q is not a header name", name))
-			}
-			c.ignoredHeaders = append(c.ignoredHeaders, http.CanonicalHeaderKey(name))
-		}
-		return err
-	}
-}
-
-// WithFingerprint replaces [Fingerprint]. Requests are equal if they have the same
-// key, method, Origin, caller and fingerprint. Most services need only [WithCaller].
-//
-// The guard calls f concurrently with the whole body, which f must not modify, and
-// treats an error like that of the key function. If f calls Fingerprint, the guard
-// may call f a second time for the same request, so f must have no side effects.
-// WithFingerprint has no effect without [WithJoin], [WithReplay] or [WithInterrupt].
-func WithFingerprint(f func(r *http.Request, body []byte) (string, error)) Option {
-	return base.Option(required("WithFingerprint: the function", f), func(c *config) { c.fingerprint = f })
-}
-
-// Fingerprint is the default comparison of requests. It hashes the host without
-// its port, the URL, the body, the client certificate and the headers. It ignores
-// the parts that vary between attempts: request IDs, trace and timing headers,
-// analytics cookies, the client's port and the multipart boundary. Unknown headers
-// and cookies are compared, because they may identify the user. See
-// https://github.com/reqlock/reqlock/blob/main/docs/reference/duplicates.md.
-//
-// If outer middleware rewrites the body, it should set r.ContentLength, because the guard takes a
-// shorter body for one that was consumed; see [BodyConsumed]. Middleware that removes the start of
-// the body belongs inside the guard, because the guard cannot always detect that change.
-//
-// Fingerprint cannot see a user that is only in the request's context. Put that
-// user in the key or in [WithCaller]. Inside a [WithFingerprint] function,
-// Fingerprint follows the guard's WithCaller and [WithIgnoredHeaders].
-func Fingerprint(r *http.Request, body []byte) (string, error) {
-	call, ok := r.Context().Value(fingerprintKey{}).(*fingerprintCall)
-	if !ok {
-		call = new(fingerprintCall)
-	}
-	sum, changed := call.rules.Sum(r, body)
-	call.changed = call.changed || changed
-	return sum, nil
-}
-
-// A fingerprintCall passes the guard's rules through a custom function to Fingerprint.
-type fingerprintCall struct {
-	rules   fingerprint.Rules
-	changed bool // whether the legacy rules may give another result
-}
-
-type fingerprintKey struct{}
-
-func (g *Guard) rules(keyed bool) fingerprint.Rules {
-	return fingerprint.Rules{Ignored: g.ignoredHeaders, Keyed: keyed, ByCaller: g.caller != nil}
-}
-
-// identity returns a value that only equal requests share. changed reports whether
-// the legacy rules may give another value.
-func (req *request) identity(caller string, body []byte, rules fingerprint.Rules) (id string, changed bool, err error) {
-	g := req.guard
-	r := req.r
-
-	var sum string
-	if g.fingerprint == nil {
-		sum, changed = rules.Sum(r, body)
-	} else {
-		call := &fingerprintCall{rules: rules}
-		view := req.view(context.WithValue(r.Context(), fingerprintKey{}, call))
-		if rules.Keyed {
-			view.Header = fingerprint.WithoutAddresses(r.Header)
-		}
-		sum, err = g.fingerprint(view, body)
-		changed = call.changed
-	}
-
-	// No custom fingerprint can span origins, because their CORS headers differ.
-	d := make(fingerprint.Digest, 0, 256).With(req.key, r.Method, sum).With(r.Header["Origin"]...)
-	if caller != "" {
-		d = d.With(caller)
-		changed = true
-	}
-	return d.Sum(), changed, err
 }

@@ -150,7 +150,7 @@ func _(ctx context.Context, locks lock.Locker, reindex func(context.Context) err
 	return err
 }
 
-// middleware/lock/helpers.go
+// middleware/lock/acquireall.go
 func _(ctx context.Context, locks lock.Locker, from, to string, transfer func(context.Context, string, string) error) error {
 	leases, err := lock.AcquireAll(ctx, locks, []string{from, to}, lock.Options{Wait: time.Second})
 	if err != nil {

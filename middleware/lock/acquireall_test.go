@@ -16,34 +16,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
-// A recordingLocker records the key and the Wait of each Acquire.
-type recordingLocker struct {
-	*memlock.Locker
-	keys  []string
-	waits []time.Duration
-	ttls  []time.Duration
-}
-
-func (l *recordingLocker) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
-	l.keys, l.waits = append(l.keys, key), append(l.waits, o.Wait)
-	l.ttls = append(l.ttls, o.TTL)
-	return l.Locker.Acquire(ctx, key, o)
-}
-
-func hold(t *testing.T, l lock.Locker, key string) lock.Lease {
-	t.Helper()
-	lease, err := l.Acquire(context.WithoutCancel(t.Context()), key, lock.Options{})
-	require.NoError(t, err)
-	return lease
-}
-
-func requireFree(t *testing.T, l lock.Locker, keys ...string) {
-	t.Helper()
-	for _, key := range keys {
-		require.NoError(t, hold(t, l, key).Release(t.Context()), key)
-	}
-}
-
 // The fixed order prevents deadlocks.
 func TestAcquireAllAcquiresEachKeyOnceInSortedOrder(t *testing.T) {
 	given := []string{"b", "c", "a", "b", "a"}
@@ -201,60 +173,4 @@ func TestAcquireAllLimitsTheTotalWait(t *testing.T) {
 		time.Sleep(time.Minute)
 		requireFree(t, locks.Locker, keys...)
 	})
-}
-
-func TestOpenGrantsAKeyToEveryCaller(t *testing.T) {
-	o := lock.Options{Wait: time.Second, Work: "work", Interrupt: true}
-	first, err := lock.Open.Acquire(t.Context(), "key", o)
-	require.NoError(t, err)
-	second, err := lock.Open.Acquire(t.Context(), "key", o)
-	require.NoError(t, err, "Open must grant a held key")
-	require.NoError(t, first.Context().Err(), "Open must ignore Options.Interrupt")
-
-	for _, l := range []lock.Lease{first, second} {
-		require.Equal(t, "key", l.Key())
-		require.Zero(t, l.Fence())
-		got, ok := lock.From(l.Context())
-		require.True(t, ok)
-		require.Same(t, l, got)
-	}
-
-	held, err := lock.Open.Interrupt(t.Context(), "key")
-	require.NoError(t, err)
-	require.False(t, held)
-	require.NoError(t, first.Context().Err())
-
-	done, cancel := context.WithCancel(t.Context())
-	cancel()
-	for range 2 {
-		require.NoError(t, first.Release(done))
-		require.ErrorIs(t, context.Cause(first.Context()), lock.ErrReleased)
-	}
-	require.NoError(t, second.Context().Err())
-	require.NoError(t, second.Release(t.Context()))
-	require.Equal(t, "lock.Open", fmt.Sprint(lock.Open))
-}
-
-func TestOpenRejectsInvalidArgumentsAndADoneContext(t *testing.T) {
-	cause := errors.New("gone")
-	done, cancel := context.WithCancelCause(t.Context())
-	cancel(cause)
-	_, err := lock.Open.Acquire(done, "key", lock.Options{})
-	require.ErrorIs(t, err, cause)
-	_, err = lock.Open.Acquire(t.Context(), "", lock.Options{})
-	require.EqualError(t, err, "lock: open: acquire: the key is empty")
-	_, err = lock.Open.Acquire(t.Context(), "key", lock.Options{TTL: -1})
-	require.ErrorContains(t, err, "lock: open: acquire: lock: TTL")
-	_, err = lock.Open.Interrupt(t.Context(), "")
-	require.EqualError(t, err, "lock: open: interrupt: the key is empty")
-}
-
-func TestOpenLeaseEndsWithItsContext(t *testing.T) {
-	cause := errors.New("gone")
-	ctx, cancel := context.WithCancelCause(t.Context())
-	l, err := lock.Open.Acquire(ctx, "key", lock.Options{})
-	require.NoError(t, err)
-	cancel(cause)
-	require.ErrorIs(t, context.Cause(l.Context()), cause)
-	require.NoError(t, l.Release(ctx))
 }

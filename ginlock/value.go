@@ -1,0 +1,99 @@
+package ginlock
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"net/http"
+	"reflect"
+	"strconv"
+	"strings"
+	"sync"
+
+	"github.com/gin-gonic/gin"
+
+	"github.com/reqlock/reqlock/internal/request/ginctx"
+	"github.com/reqlock/reqlock/keyfuncs"
+)
+
+// Value returns a key function for the value that an earlier handler stored with
+// c.Set(name, …), such as the user's ID. It accepts strings, integers, a whole float64 below 2^53
+// (a number in a JWT), and types with a String method. Other values are [keyfuncs.ErrMalformed].
+// An absent value, nil and "" are [keyfuncs.ErrMissing], which often means that the guard runs
+// before that handler. If the value is a secret, wrap the function in [keyfuncs.Hash]. An
+// entity's text changes with its fields, so Value warns once if a struct's text has a space.
+//
+// A float64 would round a larger number. If a JWT's claim can reach 2^53, parse it with
+// golang-jwt's WithJSONNumber.
+//
+// If the request does not come from this package, the function fails, and a Guard responds
+// with 500. Value panics if the name is empty.
+func Value(name string) keyfuncs.Func {
+	if name == "" {
+		panic("ginlock: Value: the name is empty")
+	}
+	warningKey := any(name) // converted once, because that allocates
+	return func(r *http.Request) (string, error) {
+		values, ok := r.Context().Value(ginctx.ValuesKey{}).(*gin.Context)
+		if !ok {
+			return "", fmt.Errorf("ginlock: value %q: %w", name, errNotGin)
+		}
+
+		value, _ := values.Get(name)
+		text, ok := keyText(value)
+		switch {
+		case !ok:
+			detail := fmt.Sprintf("this %s cannot be a key: store the ID as a string or an integer", kindOf(value))
+			return "", &keyfuncs.Error{Source: "gin value", Name: name, Err: keyfuncs.ErrMalformed, Detail: detail}
+		case text == "":
+			return "", &keyfuncs.Error{Source: "gin value", Name: name, Err: keyfuncs.ErrMissing}
+		case kindOf(value) == reflect.Struct && strings.Contains(text, " "):
+			if _, warned := structWarnings.LoadOrStore(warningKey, true); !warned {
+				slog.Warn("reqlock: the key is the text of a struct, so it can change with the struct's fields: store only the ID with c.Set",
+					"name", name, "type", fmt.Sprintf("%T", value))
+			}
+		}
+		return text, nil
+	}
+}
+
+// structWarnings has the names that have warned. It is global, because a program can call Value for each request.
+var structWarnings sync.Map
+
+var errNotGin = errors.New("the request does not come from ginlock")
+
+// keyText converts v to a key, and reports whether v is supported. nil becomes "".
+func keyText(v any) (text string, ok bool) {
+	rv := reflect.ValueOf(v)
+	nilPointer := rv.Kind() == reflect.Pointer && rv.IsNil()
+	if v == nil || nilPointer {
+		return "", true
+	}
+	if s, ok := v.(fmt.Stringer); ok {
+		return s.String(), true
+	}
+
+	switch {
+	case rv.Kind() == reflect.String:
+		return rv.String(), true
+	case rv.CanInt():
+		return strconv.FormatInt(rv.Int(), 10), true
+	case rv.CanUint():
+		return strconv.FormatUint(rv.Uint(), 10), true
+	case rv.Kind() == reflect.Float64 && isExactInteger(rv.Float()):
+		return strconv.FormatInt(int64(rv.Float()), 10), true
+	}
+	return "", false
+}
+
+// isExactInteger reports whether f is whole, and so small that no other integer rounds to it.
+func isExactInteger(f float64) bool { return f == math.Trunc(f) && math.Abs(f) < 1<<53 }
+
+// kindOf returns the kind of v. A pointer to a struct counts as a struct.
+func kindOf(v any) reflect.Kind {
+	if reflect.Indirect(reflect.ValueOf(v)).Kind() == reflect.Struct {
+		return reflect.Struct
+	}
+	return reflect.ValueOf(v).Kind()
+}
