@@ -110,6 +110,9 @@ func WithObserver(o lock.Observer) Option {
 // that setting. On a quorum, it watches the first server, so use the same order in all
 // processes. An expiry is not reported if no process is connected.
 //
+// Redis sends the name of every expired key to each process that has this option. In a large
+// fleet, give it to only a few processes, on different machines. They report the locks of all.
+//
 // The prefix must not be empty, and no other data may have it, because the prefix is
 // all that identifies a mutex. Close can wait for one of the client's timeouts.
 func WithExpiryEvents() Option {
