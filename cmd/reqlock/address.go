@@ -1,0 +1,123 @@
+package main
+
+import (
+	"crypto/tls"
+	"errors"
+	"net"
+	"net/netip"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/redis/go-redis/v9"
+)
+
+// These errors replace those of the parsers, which can contain the password.
+var (
+	errMalformed = errors.New("the address is malformed; use host:port or a URL, and percent-encode the password")
+	errOptions   = errors.New("go-redis refuses the URL's path or options; check them, and percent-encode the password. " +
+		"The options username and password need master_name")
+)
+
+// A target is a parsed address. It omits the URL's other options, such as timeouts and the database.
+type target struct {
+	network    string   // the network of the seeds
+	seeds      []string // the addresses that the user has given
+	masterName string   // empty without Sentinel
+	tls        *tls.Config
+
+	serverLogin, sentinelLogin credentials
+}
+
+type credentials struct{ username, password string }
+
+func parseAddress(address string) (target, error) {
+	address = strings.TrimSpace(address)
+	if address == "" {
+		return target{}, errors.New("the address is empty; pass host:port or a URL, or set REDIS_ADDR and pass no address")
+	}
+	if !strings.Contains(address, "://") {
+		address = "redis://" + address
+	}
+
+	u, err := url.Parse(address)
+	if err != nil {
+		return target{}, errMalformed
+	}
+	query, err := url.ParseQuery(u.RawQuery)
+	if err != nil {
+		return target{}, errMalformed
+	}
+
+	// A # or / in a password ends the host early, so a part of the password can look like the host.
+	splitPassword := strings.Contains(address, "#") || strings.Contains(u.Path, "@")
+	switch {
+	case u.Scheme == "unix":
+		return parseServerURL(address)
+	case u.Scheme != "redis" && u.Scheme != "rediss":
+		return target{}, errors.New("the URL's scheme is unknown; use redis://, rediss:// or unix://")
+	case splitPassword:
+		return target{}, errMalformed
+	case u.Hostname() == "": // go-redis would use localhost, and so check the wrong server
+		return target{}, errors.New("the host is empty; use host:port")
+	case !isHost(u.Hostname()):
+		return target{}, errMalformed
+	case slices.ContainsFunc(query["addr"], isMalformedAddr):
+		return target{}, errors.New("an addr option is malformed; use &addr=host:port, and start the next option with &")
+	case query.Has("master_name"):
+		return parseSentinelURL(address)
+	default:
+		return parseServerURL(address)
+	}
+}
+
+// isMalformedAddr reports whether the value of an addr option is not just host:port. go-redis accepts
+// a login before the host and any text after the port, and the report would print both.
+func isMalformedAddr(addr string) bool {
+	host, port, err := net.SplitHostPort(addr)
+	return err != nil || !isHost(host) || number(port) == unreadable
+}
+
+var hostName = regexp.MustCompile(`^[\w.-]+$`)
+
+// isHost reports whether host is a name or an IP address. Any other host can contain a misplaced password.
+func isHost(host string) bool {
+	ip, err := netip.ParseAddr(host)
+	if err != nil {
+		return hostName.MatchString(host)
+	}
+	return ip.Zone() == "" || hostName.MatchString(ip.Zone())
+}
+
+// parseServerURL parses the URL of a single server or of a Cluster.
+func parseServerURL(address string) (target, error) {
+	if o, err := redis.ParseURL(address); err == nil {
+		return target{network: o.Network, seeds: []string{o.Addr}, tls: o.TLSConfig, serverLogin: credentials{o.Username, o.Password}}, nil
+	}
+
+	o, err := redis.ParseClusterURL(address)
+	if err != nil {
+		return target{}, errOptions
+	}
+	return target{network: "tcp", seeds: o.Addrs, tls: o.TLSConfig, serverLogin: credentials{o.Username, o.Password}}, nil
+}
+
+func parseSentinelURL(address string) (target, error) {
+	o, err := redis.ParseFailoverURL(address)
+	if err != nil {
+		return target{}, errOptions
+	}
+	if o.MasterName == "" {
+		return target{}, errors.New("master_name is empty; use the name from the sentinel's configuration")
+	}
+
+	return target{
+		network:       "tcp",
+		seeds:         o.SentinelAddrs,
+		masterName:    o.MasterName,
+		tls:           o.TLSConfig,
+		serverLogin:   credentials{o.Username, o.Password},
+		sentinelLogin: credentials{o.SentinelUsername, o.SentinelPassword},
+	}, nil
+}

@@ -1,0 +1,157 @@
+package main
+
+import (
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"net"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"testing"
+
+	miniserver "github.com/alicebob/miniredis/v2/server"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+)
+
+// Users' scripts contain these names.
+func TestHelpListsThePermanentNames(t *testing.T) {
+	t.Parallel()
+	help := check(t, "-h").expect(t, 0)
+
+	for n := range strings.FieldsSeq(`maxmemory-policy appendonly down-after-milliseconds cluster-node-timeout
+		min-replicas-to-write min-replicas-max-lag repl-diskless-sync-delay cluster-require-full-coverage
+		version replicaof login master replicas sentinels unchecked`) {
+		assert.Contains(t, help.output, "\n  "+n+" ")
+	}
+	assert.NotRegexp(t, `(?m)^ +rediss?://`, help.output, "a URL without quotes")
+	assert.Equal(t, help, reqlock(t, nil, "-h"))
+}
+
+func TestErrorsGiveAdviceAndNoPassword(t *testing.T) {
+	t.Parallel()
+	expand := strings.NewReplacer(
+		"SECRET", secret,
+		"SERVER", redistest.Start(t, "requirepass "+secret).Addr(),
+		"CLOSED", redistest.FreeAddr(t),
+		"QUOTING", startImitation(t, ""),
+		"NEWNODE", redistest.Start(t, "cluster-enabled yes").Addr())
+
+	for args, advice := range map[string]string{
+		"":                                      `must be "check"`,
+		"redis://:SECRET@SERVER":                `must be "check"`,
+		"check":                                 "the address is empty",
+		"check -h SERVER":                       "without a flag",
+		"check -SECRET SERVER":                  "the only flag",
+		"check -accept :SECRET@SERVER":          "names no finding",
+		"check SERVER -accept appendonly":       "put flags first",
+		"check SERVER SECRET":                   "several addresses",
+		"check redis://:SECRET@:0":              "the host is empty",
+		"check SECRET://SERVER":                 "rediss://",
+		"check redis://:SECRET":                 "percent-encode",
+		"check redis://:SECRET%zz@SERVER":       "percent-encode",
+		"check redis://CLOSED/SECRET@host":      "percent-encode",
+		"check redis://CLOSED#SECRET@host":      "percent-encode",
+		"check redis://CLOSED?SECRET@host":      "percent-encode",
+		"check CLOSED?password=SECRET%":         "percent-encode",
+		"check redis://:SECRETCLOSED":           "percent-encode",
+		"check user:SECRET:CLOSED":              "percent-encode",
+		"check 127.0.0.1&password=SECRET":       "percent-encode",
+		"check CLOSED?addr=[::1%25x=SECRET]:1":  "&addr=host:port",
+		"check CLOSED?addr=a?password=SECRET:1": "&addr=host:port",
+		"check SERVER?password=SECRET":          "need master_name",
+		"check SERVER?master_name=":             "master_name is empty",
+		"check :SECRET@SERVER?master_name=m":    "not a sentinel's",
+		"check :SECRET@SERVER?addr=CLOSED":      "check each server separately",
+		"check SERVER":                          "refuses the login",
+		"check :SECRETx@SERVER":                 "refuses the login",
+		"check :SECRET@QUOTING":                 "refuses the login",
+		"check :SECRET@CLOSED":                  "connection refused",
+		"check NEWNODE":                         "has no slots",
+	} {
+		t.Run(args, func(t *testing.T) {
+			reqlock(t, nil, strings.Fields(expand.Replace(args))...).expectError(t, advice)
+		})
+	}
+}
+
+func TestErrorsNameWhyAServerRefusesTheConnection(t *testing.T) {
+	t.Parallel()
+	full := redistest.Start(t)
+	do(t, "CONFIG SET maxclients 1", full) // The connection for this command stays open.
+
+	// Redis never refuses 127.0.0.1 in protected mode, so this server imitates it.
+	protected, err := miniserver.NewServer("127.0.0.1:0")
+	require.NoError(t, err)
+	defer protected.Close()
+	require.NoError(t, protected.Register("HELLO", func(peer *miniserver.Peer, _ string, _ []string) {
+		peer.WriteError("DENIED Redis is running in protected mode because protected mode is enabled and no password is set")
+		peer.Close()
+	}))
+
+	for _, format := range []string{"%s", ":" + secret + "@%s", "%s?master_name=m"} {
+		check(t, fmt.Sprintf(format, full.Addr())).expectError(t, "maxclients")
+		check(t, fmt.Sprintf(format, protected.Addr())).expectError(t, "protected mode")
+	}
+}
+
+func TestVariableAppliesOnlyWithoutAnArgument(t *testing.T) {
+	t.Parallel()
+	env := []string{"REDIS_ADDR=redis://" + redistest.Start(t, basicSettings(t)).Addr() + "/1?pool_size=9\n"}
+
+	reqlock(t, env, "check").expect(t, 0)
+	reqlock(t, env, "check", "").expectError(t, "the address is empty")
+}
+
+func TestTLSWithoutConfig(t *testing.T) {
+	t.Parallel()
+	addr := redistest.FreeAddr(t)
+	_, port, err := net.SplitHostPort(addr)
+	require.NoError(t, err)
+	keyPair := writeKeyPair(t)
+	redistest.Start(t, basicSettings(t), "requirepass "+secret+"/1", `rename-command CONFIG ""`,
+		"tls-port "+port, "tls-cert-file "+keyPair, "tls-key-file "+keyPair, "tls-auth-clients no")
+	login := ":" + secret + "%2F1@" + addr
+
+	check(t, "redis://"+login).expectError(t, "use rediss://")
+	check(t, "rediss://"+login+"?skip_verify=true").expect(t, 0)
+
+	if runtime.GOOS == "linux" { // macOS ignores SSL_CERT_FILE.
+		check(t, "rediss://"+login).expectError(t, "SSL_CERT_FILE")
+		reqlock(t, []string{"SSL_CERT_FILE=" + keyPair}, "check", "rediss://"+login).expect(t, 0)
+	}
+}
+
+// writeKeyPair writes httptest's certificate for 127.0.0.1 and its key to one file, and returns the path.
+func writeKeyPair(t *testing.T) string {
+	site := httptest.NewTLSServer(nil)
+	defer site.Close()
+	key, err := x509.MarshalPKCS8PrivateKey(site.TLS.Certificates[0].PrivateKey)
+	require.NoError(t, err)
+
+	blocks := append(
+		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: site.Certificate().Raw}),
+		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...)
+	path := filepath.Join(t.TempDir(), "pair.pem")
+	require.NoError(t, os.WriteFile(path, blocks, 0o600))
+	return path
+}
+
+// Servers on loopback cannot announce these addresses.
+func TestAddressOfAClusterNode(t *testing.T) {
+	for endpoint, want := range map[string]string{
+		"192.0.2.1:7000@17000":             "192.0.2.1:7000",
+		"192.0.2.1:7000@17000,,shard-id=1": "192.0.2.1:7000",
+		"192.0.2.1:7000@17000,node.test":   "node.test:7000",
+		"2001:db8::1:7000@17000":           "[2001:db8::1]:7000",
+		"127.0.0.1:7000@17000":             "seed.test:7000",
+		":7000@17000":                      "seed.test:7000",
+	} {
+		assert.Equal(t, want, relativeToSeed(parseEndpoint(endpoint), "seed.test:6379"))
+	}
+}

@@ -1,0 +1,207 @@
+//go:build full
+
+package main
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+)
+
+var passwords = redistest.Passwords{Servers: secret + "a", Sentinels: secret + "b"}
+
+func sentinelURL(s *redistest.Sentinel, p redistest.Passwords) string {
+	return "redis://:" + p.Sentinels + "@" + s.Addrs()[0] + "?master_name=" + s.Name() + "&password=" + p.Servers
+}
+
+// startSentinel starts a Sentinel with the manual's settings, and waits until it passes the check.
+func startSentinel(t *testing.T) (s *redistest.Sentinel, url string) {
+	s = redistest.StartSentinelWithPasswords(t, passwords, allSettings(t))
+	wait := fromManual(t, "`sentinel down-after-milliseconds mymaster (\\d+)`")
+	do(t, "SENTINEL SET "+s.Name()+" down-after-milliseconds "+wait, s.Sentinels()...)
+
+	url = sentinelURL(s, passwords)
+	await(t, url, 0)
+	return s, url
+}
+
+// startCluster starts a Cluster with the manual's settings, and waits until it passes the check.
+func startCluster(t *testing.T) *redistest.Cluster {
+	c := redistest.StartCluster(t, basicSettings(t), podUser(t),
+		fromManual(t, "`(cluster-node-timeout \\d+)`"), fromManual(t, "`(cluster-require-full-coverage \\w+)`"))
+	await(t, c.Addrs()[0], 0)
+	return c
+}
+
+// worstAddrs returns the addresses of the last finding.
+func (r result) worstAddrs() []string {
+	matches := problemLine.FindAllStringSubmatch(r.output, -1)
+	return strings.Fields(matches[len(matches)-1][3])
+}
+
+// A mistake is a command whose last argument can be wrong or right.
+type mistake struct {
+	server                *redistest.Server
+	command, wrong, right string
+	status                int
+	problem               string
+}
+
+func expectEachIsFound(t *testing.T, address string, mistakes []mistake) {
+	for _, m := range mistakes {
+		do(t, m.command+" "+m.wrong, m.server)
+		r := await(t, address, m.status, m.problem)
+		assert.Equal(t, []string{m.server.Addr()}, r.worstAddrs(), m.command)
+
+		do(t, m.command+" "+m.right, m.server)
+	}
+	await(t, address, 0)
+}
+
+func TestSettingsWithSentinel(t *testing.T) {
+	t.Parallel()
+	s, url := startSentinel(t)
+	replica, other := s.Replicas()[0], s.Sentinels()[2]
+	setWait := "SENTINEL SET " + s.Name() + " down-after-milliseconds"
+
+	expectEachIsFound(t, url, []mistake{
+		{other, setWait, "2001", "2000", 0, "warn down-after-milliseconds"},
+		{other, setWait, "4999", "2000", 0, "warn down-after-milliseconds"},
+		{other, setWait, "5000", "2000", 1, "FAIL down-after-milliseconds"},
+		{s.Sentinels()[0], "SENTINEL SET " + s.Name() + " quorum", "4", "2", 1, "FAIL sentinels"},
+		{replica, "CONFIG SET maxmemory-policy", "allkeys-lru", "noeviction", 0, "warn maxmemory-policy"},
+		{replica, "CONFIG SET appendonly", "no", "yes", 1, "FAIL appendonly"},
+		{replica, "CONFIG SET min-replicas-to-write", "0", "1", 0, "warn min-replicas-to-write"},
+		{replica, "CONFIG SET min-replicas-to-write", "2", "1", 1, "FAIL min-replicas-to-write"},
+		{replica, "CONFIG SET min-replicas-max-lag", "10", "2", 0, "warn min-replicas-max-lag"},
+		{replica, "CONFIG SET repl-diskless-sync-delay", "5", "0", 0, "warn repl-diskless-sync-delay"},
+		{replica, "CONFIG SET requirepass", "other", passwords.Servers, 1, "FAIL login"},
+	})
+
+	// The delay has no effect on a sync through the disk.
+	do(t, "CONFIG SET repl-diskless-sync no", replica)
+	do(t, "CONFIG SET repl-diskless-sync-delay 5", replica)
+	await(t, url, 0)
+
+	do(t, "CONFIG SET replica-priority 0", s.Replicas()...)
+	await(t, url, 1, "FAIL replicas")
+}
+
+func TestAddressesAndLoginsWithSentinel(t *testing.T) {
+	t.Parallel()
+	s, url := startSentinel(t)
+
+	check(t, sentinelURL(s, redistest.Passwords{Servers: passwords.Servers, Sentinels: secret})).expectError(t, "the sentinel refuses")
+	check(t, sentinelURL(s, redistest.Passwords{Servers: secret, Sentinels: passwords.Sentinels})).expectError(t, "the Redis server refuses")
+	check(t, url+"&master_name="+secret).expectError(t, "SENTINEL MASTERS")
+	check(t, ":"+passwords.Sentinels+"@"+s.Addrs()[0]).expectError(t, "add ?master_name=")
+	check(t, url+"&addr="+s.Addrs()[1]+"?password="+secret).expectError(t, "&addr=host:port")
+	check(t, url+"&addr="+secret+"@"+s.Addrs()[1]).expectError(t, "&addr=host:port")
+
+	deadFirst := strings.Replace(url, s.Addrs()[0], redistest.FreeAddr(t), 1) + "&addr=" + s.Addrs()[1]
+	await(t, deadFirst, 0, "unknown unchecked")
+
+	do(t, "ACL SETUSER default -config", s.Servers()...)
+	r := await(t, url, 0, "unknown min-replicas-max-lag", "unknown min-replicas-to-write", "unknown repl-diskless-sync-delay")
+	assert.Len(t, r.worstAddrs(), 3)
+
+	do(t, "ACL SETUSER default -sentinel", s.Sentinels()[1])
+	do(t, "ACL SETUSER default +config", s.Servers()...)
+	await(t, url, 1, "unknown down-after-milliseconds", "unknown unchecked")
+}
+
+func TestOutagesWithSentinel(t *testing.T) {
+	t.Parallel()
+	s, url := startSentinel(t)
+	master, replicas := s.Master(), s.Replicas()
+
+	replicas[0].Kill()
+	r := await(t, url, 1, "unknown unchecked", "FAIL min-replicas-to-write")
+	assert.Contains(t, r.output, "Restore or add a replica")
+
+	do(t, "CONFIG SET min-replicas-to-write 0", master, replicas[1])
+	s.Sentinels()[1].Kill()
+	await(t, url, 0, "unknown unchecked")
+
+	// One sentinel meets this quorum, but is no majority.
+	do(t, "SENTINEL SET "+s.Name()+" quorum 1", s.Sentinels()[0])
+	s.Sentinels()[2].Kill()
+	replicas[1].Kill()
+	r = await(t, url, 1, "unknown unchecked", "FAIL replicas", "FAIL sentinels")
+	assert.Contains(t, r.output, "marked as down")
+
+	master.Kill()
+	await(t, url, 1, "unknown unchecked", "FAIL master", "FAIL replicas", "FAIL sentinels")
+}
+
+func TestSettingsOfACluster(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t)
+	master := c.Masters()[1]
+	replica := c.Replica(master)
+	seed := c.Replica(c.Masters()[0]).Addr()
+
+	expectEachIsFound(t, "redis://"+seed+"?read_only=true&addr="+master.Addr(), []mistake{
+		{master, "CONFIG SET cluster-node-timeout", "3000", "2000", 0, "warn cluster-node-timeout"},
+		{replica, "CONFIG SET cluster-node-timeout", "15000", "2000", 1, "FAIL cluster-node-timeout"},
+		{master, "CONFIG SET cluster-require-full-coverage", "yes", "no", 0, "warn cluster-require-full-coverage"},
+		{replica, "CONFIG SET appendonly", "no", "yes", 1, "FAIL appendonly"},
+	})
+
+	r := await(t, "reqlock:"+secret+"@"+seed, 1, "unknown cluster-node-timeout", "unknown cluster-require-full-coverage")
+	assert.ElementsMatch(t, c.Addrs(), r.worstAddrs())
+}
+
+func TestClusterOfOneNodeNeedsNoClusterSettings(t *testing.T) {
+	t.Parallel()
+	s := redistest.Start(t, basicSettings(t), "cluster-enabled yes")
+	assert.NoError(t, s.Client().ClusterAddSlotsRange(t.Context(), 0, 16383).Err())
+
+	check(t, s.Addr()).expect(t, 0)
+}
+
+func TestOutagesOfACluster(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t)
+	seed, old := c.Masters()[0].Addr(), c.Masters()[1]
+	key := c.Key(old, "key")
+
+	old.Kill()
+	promoted := c.AwaitOwner(key, old)
+	r := await(t, seed, 0, "unknown unchecked")
+	assert.Contains(t, r.output, "marked as down")
+
+	promoted.Kill()
+	r = await(t, seed, 1, "unknown unchecked", "FAIL master")
+	assert.Equal(t, []string{promoted.Addr()}, r.worstAddrs())
+}
+
+func TestSilentServers(t *testing.T) {
+	t.Parallel()
+	s := redistest.Start(t)
+	s.Pause()
+
+	// One after another, these addresses would take over 30 s.
+	check(t, s.Addr()+"?read_timeout=1h"+strings.Repeat("&addr="+s.Addr(), 7)).expectError(t, "does not reply")
+}
+
+// Redis can wait for the end of a line in the handshake, so this test can take a whole timeout.
+func TestTLSToAPlainServer(t *testing.T) {
+	t.Parallel()
+	check(t, "rediss://"+redistest.Start(t).Addr()).expectError(t, "use redis://")
+}
+
+// If a user accepted the settings of a server that is only full, later checks would ignore them on all servers.
+func TestFullReplicaGetsNoAdviceToAccept(t *testing.T) {
+	t.Parallel()
+	s, url := startSentinel(t)
+	do(t, "CONFIG SET maxclients 1", s.Replicas()[0])
+
+	r := check(t, url)
+	assert.Equal(t, exitUnsafe, r.status)
+	assert.Contains(t, r.output, "maxclients")
+	assert.NotContains(t, r.output, "-accept")
+}
