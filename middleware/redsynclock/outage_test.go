@@ -1,7 +1,9 @@
 package redsynclock_test
 
 import (
+	"context"
 	"errors"
+	"net"
 	"net/http"
 	"strconv"
 	"sync/atomic"
@@ -9,6 +11,7 @@ import (
 	"time"
 
 	"github.com/alicebob/miniredis/v2/server"
+	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -163,4 +166,51 @@ func TestRetriesDuringAStallAddNoLoadAndFindTheKeyFree(t *testing.T) {
 		})
 		assert.Less(t, sets.Load(), int64(10*callers))
 	})
+}
+
+// A Cluster client with ReadOnly gets one of these errors from a former master, instead of a redirect.
+func TestLeaseSurvivesIfItsMasterBecomesAReplica(t *testing.T) {
+	const ofValkey = "ERR Attempted to access a non local key in a cluster node"
+	for name, tt := range map[string]struct {
+		refusal string
+		wrapped bool
+	}{
+		"Redis":                         {"READONLY You can't write against a read only replica.", false},
+		"Valkey":                        {ofValkey, false},
+		"Valkey, with a wrapped client": {ofValkey, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				store := bubble.NewStore(t, bubble.Shards)
+				var master atomic.Int32
+				link := store.NewLink()
+				o := link.ClusterOptions()
+				o.Dialer = func(ctx context.Context, network, port string) (net.Conn, error) {
+					return link.Dial(ctx, network, "127.0.0.1"+port) // go-redis removes a loopback host from these slots
+				}
+				o.ClusterSlots = func(context.Context) ([]redis.ClusterSlot, error) {
+					return []redis.ClusterSlot{{End: 16383, Nodes: []redis.ClusterNode{{Addr: o.Addrs[master.Load()]}}}}, nil
+				}
+				cluster := redis.NewClusterClient(o)
+				t.Cleanup(func() { _ = cluster.Close() })
+
+				var client redis.UniversalClient = cluster
+				if tt.wrapped {
+					client = struct{ *redis.ClusterClient }{cluster}
+				}
+				lease, err := open(t, []redis.UniversalClient{client}).Acquire(t.Context(), "key", lock.Options{})
+				require.NoError(t, err)
+
+				token, err := store.Servers[0].Get(prefix + "key")
+				require.NoError(t, err)
+				require.NoError(t, store.Servers[1].Set(prefix+"key", token))
+				master.Store(1)
+				refuse(store, "EVALSHA", tt.refusal)
+
+				time.Sleep(2 * lock.DefaultTTL)
+				require.NoError(t, context.Cause(lease.Context()))
+				assert.NoError(t, lease.Release(t.Context()))
+			})
+		})
+	}
 }

@@ -148,3 +148,20 @@ func TestClusterWithHooksNeedsOnlyTheDocumentedCommands(t *testing.T) {
 		}
 	}
 }
+
+// With ReadOnly, the former master starts the script of a renewal instead of redirecting it.
+func TestLeaseSurvivesAPlannedFailoverWithReadOnly(t *testing.T) {
+	t.Parallel()
+	cluster := redistest.StartCluster(t)
+	client := cluster.Client(func(o *redis.ClusterOptions) { o.ReadOnly = true })
+	lease, err := open(t, []redis.UniversalClient{client}).Acquire(t.Context(), "key", lock.Options{})
+	require.NoError(t, err)
+
+	cluster.Failover(cluster.Owner(prefix + "key"))
+	select {
+	case <-lease.Context().Done():
+		t.Fatal(context.Cause(lease.Context()))
+	case <-time.After(lock.DefaultTTL):
+	}
+	require.NoError(t, lease.Release(t.Context()))
+}

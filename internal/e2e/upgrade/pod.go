@@ -10,6 +10,7 @@ package main
 
 import (
 	"bufio"
+	"context"
 	"fmt"
 	"io"
 	"log"
@@ -89,7 +90,53 @@ func (p *pod) useRedisStore(store *redislock.Locker) {
 	p.route("replay", p.relay, middleware.WithReplay(replay.New(store, time.Hour, replay.WithUnkeyed(time.Hour))))
 }
 
-func redisClient(addr string) *redis.Client { return redis.NewClient(&redis.Options{Addr: addr}) }
+// prefixEnv names the prefix that a hook of the pod's Redis client adds to keys.
+const prefixEnv = "REQLOCK_TEST_HOOK_PREFIX"
+
+func redisClient(addr string) *redis.Client {
+	client := redis.NewClient(&redis.Options{Addr: addr})
+	if prefix := os.Getenv(prefixEnv); prefix != "" {
+		client.AddHook(prefixHook(prefix))
+	}
+	return client
+}
+
+// A prefixHook renames only the keys that have the type string, as most such hooks do.
+type prefixHook string
+
+func (prefixHook) DialHook(next redis.DialHook) redis.DialHook { return next }
+
+func (h prefixHook) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
+	return func(ctx context.Context, cmd redis.Cmder) error {
+		h.rename(cmd.Args())
+		return next(ctx, cmd)
+	}
+}
+
+func (h prefixHook) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
+	return func(ctx context.Context, cmds []redis.Cmder) error {
+		for _, cmd := range cmds {
+			h.rename(cmd.Args())
+		}
+		return next(ctx, cmds)
+	}
+}
+
+func (h prefixHook) rename(args []any) {
+	var keys []any
+	switch args[0] {
+	case "eval", "evalsha":
+		keys = args[3 : 3+args[2].(int)]
+	case "get", "set", "del":
+		keys = args[1:2]
+	}
+
+	for i, key := range keys {
+		if name, ok := key.(string); ok {
+			keys[i] = string(h) + name
+		}
+	}
+}
 
 // route guards handler at /name/{key}.
 func (p *pod) route(name string, handler http.HandlerFunc, option middleware.Option) *middleware.Guard {

@@ -1,0 +1,108 @@
+//go:build full
+
+package redislockers_test
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// go-redis runs the hooks of a Cluster's nodes again for each redirect that it follows.
+func TestRedirectWithAPrefixHookGrantsNoHeldKey(t *testing.T) {
+	cluster := redistest.StartCluster(t)
+	prefixOnce := replaceKeys(func(key any) any { return "shop:" + strings.TrimPrefix(text(key), "shop:") })
+
+	for name, tt := range map[string]struct {
+		kind   string
+		rename argsFunc
+		want   error
+	}{
+		"redislock":                         {"redislock", prefixAll, lock.ErrBusy},
+		"redsynclock":                       {"redsynclock", prefixAll, lock.ErrUnavailable},
+		"redsynclock, with a checking hook": {"redsynclock", prefixOnce, lock.ErrBusy},
+	} {
+		t.Run(name, func(t *testing.T) {
+			addHook := addNodeHook(tt.rename)
+			masters := cluster.Masters()
+			tag := cluster.Key(masters[0], name)
+			key := tag
+			if tt.kind == "redsynclock" {
+				key = "{" + tag + "}" // otherwise the prefix changes the slot
+			}
+
+			startPod(t, tt.kind, cluster.Client(addHook)).hold(t, key)
+			rival := startPod(t, tt.kind, cluster.Client(addHook))
+			require.ErrorIs(t, rival.try(t.Context(), key), lock.ErrBusy)
+
+			cluster.Migrate(tag, masters[1])
+			askNewOwner := func(o *redis.ClusterOptions) { o.Addrs = []string{masters[1].Addr()} } // a replica can have the old slot map
+			newcomer := startPod(t, tt.kind, cluster.Client(addHook, askNewOwner))
+			require.ErrorIs(t, newcomer.try(t.Context(), key), lock.ErrBusy) // loads the scripts
+			assert.ErrorIs(t, rival.try(t.Context(), key), tt.want)
+
+			followsTheSlot := func() bool { return errors.Is(rival.try(t.Context(), key), lock.ErrBusy) }
+			assert.Eventually(t, followsTheSlot, 10*time.Second, 10*time.Millisecond)
+		})
+	}
+}
+
+// A prefix with braces moves all keys to one slot, so the other masters redirect every command.
+func TestNodeHookWithAHashTagKeepsItsKeys(t *testing.T) {
+	cluster := redistest.StartCluster(t)
+	holder := startPod(t, "redsynclock", cluster.Client(addNodeHook(replaceKeys(func(key any) any {
+		name := "{shop}:" + text(key)
+		return &name
+	}))))
+	rival := startPod(t, "redsynclock", cluster.Client(addNodeHook(replaceKeys(func(key any) any {
+		return "{shop}:" + text(key)
+	}))))
+	owner := cluster.Owner("shop")
+
+	for _, master := range cluster.Masters() {
+		key := "{" + cluster.Key(master, "order") + "}"
+		holder.hold(t, key)
+		assert.ErrorIs(t, rival.try(t.Context(), key), lock.ErrBusy)
+
+		releasedName := "{shop}:reqlock:mutex:" + key
+		if master != owner {
+			releasedName = "{shop}:" + releasedName
+		}
+		assert.Equal(t, []string{releasedName}, owner.Keys("*mutex:"+key))
+	}
+}
+
+// The marker of an interrupt has no hash tag, so a prefix changes its slot. A repeated prefix is harmless
+// there, because the holder follows the same redirects. Many markers exceed the client's limit of redirects.
+func TestInterruptFollowsRedirectsWithAPrefixHook(t *testing.T) {
+	cluster := redistest.StartCluster(t)
+	holder := startPod(t, "redsynclock", cluster.Client(addNodeHook(prefixAll)))
+	other := startPod(t, "redsynclock", cluster.Client(addNodeHook(prefixAll)))
+
+	for i := range 50 {
+		key := fmt.Sprintf("{%d}", i)
+		holder.hold(t, key)
+		if _, err := other.locks.Interrupt(t.Context(), key); err != nil {
+			assert.ErrorContains(t, err, "MOVED")
+		}
+	}
+}
+
+func addNodeHook(rename argsFunc) func(*redis.ClusterOptions) {
+	return func(o *redis.ClusterOptions) {
+		o.NewClient = func(o *redis.Options) *redis.Client {
+			node := redis.NewClient(o)
+			node.AddHook(hook{before: rename})
+			return node
+		}
+	}
+}
