@@ -3,10 +3,12 @@ package redsynclock
 import (
 	"errors"
 	"sync"
+	"sync/atomic"
 
 	"github.com/go-redsync/redsync/v4"
 
 	"github.com/reqlock/reqlock/internal/base/lag"
+	"github.com/reqlock/reqlock/internal/lockcore"
 )
 
 // A quorum is the servers of a Locker. [New] makes a quorum of one.
@@ -108,6 +110,31 @@ func countVotes(err error) (v votes) {
 		}
 	}
 	return v
+}
+
+// A tally collects the replies to one attempt that show a split vote. redsync's error lacks them.
+type tally struct {
+	granted atomic.Bool // whether a server has granted the key
+
+	mu     sync.Mutex
+	rivals []string // the tokens that the refusals have named
+}
+
+func (t *tally) addRival(token string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.rivals = append(t.rivals, token)
+}
+
+// findSplit returns the role of a refused attempt. A refusal that names no token rules a split out,
+// because the key can be reserved for a waiting caller.
+func (t *tally) findSplit(token string, refusals, servers int) lockcore.Split {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if !t.granted.Load() || len(t.rivals) != refusals {
+		return lockcore.NoSplit
+	}
+	return lockcore.FindSplit(token, t.rivals, servers)
 }
 
 // asJoined converts the go-multierror of an older redsync to the error of a newer one. The text of
