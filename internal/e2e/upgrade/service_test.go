@@ -42,6 +42,8 @@ type service struct {
 	links         []*redistest.Proxy // connections of the two pods to Redis; only for slots
 	first, second string             // URLs of the pods
 	runs          chan run
+
+	startPods func() (first, second string) // starts one more pod of each version
 }
 
 // A run is a handler that is waiting for its response body.
@@ -98,7 +100,8 @@ func startService(t *testing.T, setup, firstBinary, secondBinary string) *servic
 		cmd.Env = append(os.Environ(), podEnv+"=1", "GORACE=halt_on_error=1")
 		return strings.TrimPrefix(proctest.Start(t, cmd).WaitFor("listening on "), "listening on ")
 	}
-	s.first, s.second = start(firstBinary), start(secondBinary)
+	s.startPods = func() (first, second string) { return start(firstBinary), start(secondBinary) }
+	s.first, s.second = s.startPods()
 
 	if setup == "redislock" { // A pod subscribes on first use.
 		s.execute(t, s.first, request{path: "/join/warm-up"}, "{}")
@@ -230,9 +233,9 @@ func startServer(t *testing.T, setup string) server {
 
 	redis := redistest.Start(t)
 	if setup == "slots" {
-		return server{addr: redis.Addr(), redis: redis, idle: func() bool { // Only the sessions remain.
+		return server{addr: redis.Addr(), redis: redis, idle: func() bool { // Only the sessions and their next sweep remain.
 			members, err := redis.Client().ZRange(t.Context(), poolKey, 0, -1).Result()
-			return err == nil && !slices.ContainsFunc(members, func(m string) bool { return m[0] != 's' })
+			return err == nil && !slices.ContainsFunc(members, func(m string) bool { return m[0] != 's' && m[0] != 'n' })
 		}}
 	}
 	return server{addr: redis.Addr(), redis: redis, idle: func() bool {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"net/http"
 	"testing"
 
@@ -23,7 +24,7 @@ func sendCall(t *testing.T, pod, name string) *call {
 	return &call{name: name, pending: send(t, pod, request{path: "/slots/" + name + "?tenant=" + name[:1]})}
 }
 
-// stored returns the number of members of a kind: "w" for waiting requests, "p" for parked tenants.
+// stored returns the number of members of a kind, such as "w" for waiting requests or "p" for parked tenants.
 func (s *service) stored(t *testing.T, kind string) int64 {
 	return s.redis.Client().ZLexCount(t.Context(), poolKey, "("+kind+" ", "("+kind+"!").Val()
 }
@@ -106,4 +107,29 @@ func testLostSlotReply(t *testing.T, s *service) {
 	require.EqualValues(t, 1, s.stored(t, "w"))
 	end(t, b1)
 	end(t, s.granted(t, b2), a3)
+}
+
+// testPoolOfAFleet queues a call on each of twelve pods. With so many, the current pods share their sweeps.
+func testPoolOfAFleet(t *testing.T, s *service) {
+	pods := []string{s.first, s.second}
+	for len(pods) < 12 {
+		first, second := s.startPods()
+		pods = append(pods, first, second)
+	}
+
+	var running, waiting []*call
+	for i, name := range []string{"x1", "y1", "z1"} {
+		running = append(running, s.granted(t, sendCall(t, pods[i], name)))
+	}
+	for i, pod := range pods {
+		waiting = append(waiting, s.queue(t, pod, fmt.Sprintf("%c1", 'a'+i)))
+	}
+	s.await(t, "the next sweep is stored", func() bool { return s.stored(t, "n") == 1 })
+
+	for _, next := range waiting {
+		end(t, running[0])
+		running = append(running[1:], s.granted(t, next))
+		require.EqualValues(t, 3, s.stored(t, "h"))
+	}
+	end(t, running...)
 }

@@ -74,6 +74,7 @@ var scenarios = []struct {
 	{"slot rotation", "0.3.0", []string{"slots"}, testSlotRotation},
 	{"tenant at its limit", "0.3.0", []string{"slots"}, testTenantAtItsLimit},
 	{"lost reply", "0.3.0", []string{"slots"}, testLostSlotReply},
+	{"pool of a fleet", "0.3.0", []string{"slots"}, testPoolOfAFleet},
 	{"named Stop", "0.4.0", redisLockers, testNamedStop},
 	{"double click preset", "0.18.0", recordStores, testDoubleClickPreset},
 }
@@ -97,6 +98,25 @@ func TestRollingUpgrade(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+func TestOldAndNewPodsShareTheKeysOfAHook(t *testing.T) {
+	t.Setenv(prefixEnv, "shop:")
+	current, err := os.Executable()
+	require.NoError(t, err)
+	old, _ := buildPod(t, releasetest.Get("0.22.0"))
+
+	for _, setup := range redisLockers {
+		for direction, pods := range map[string][2]string{"old to new": {old, current}, "new to old": {current, old}} {
+			t.Run(setup+"/"+direction, func(t *testing.T) {
+				s := startService(t, setup, pods[0], pods[1])
+				testExclusion(t, s)
+				testPaymentsPreset(t, s)
+				testMonthlyBudget(t, s)
+				assert.NotEmpty(t, s.redis.Keys("shop:reqlock:*"))
+			})
+		}
 	}
 }
 

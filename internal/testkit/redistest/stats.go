@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // Keys returns the keys that match the pattern ("*" for all), sorted, as
@@ -60,4 +61,24 @@ func (s *Server) Commands(names ...string) map[string]int64 {
 		}
 	}
 	return calls
+}
+
+// CPUTime returns the user and system time that the server's process has used.
+func (s *Server) CPUTime() (used time.Duration) {
+	s.t.Helper()
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	defer cancel()
+	info := s.client.InfoMap(ctx, "cpu")
+	if err := info.Err(); err != nil {
+		s.t.Fatalf("redistest: read CPU time: %v", err)
+	}
+
+	for _, field := range []string{"used_cpu_user", "used_cpu_sys"} {
+		part, err := time.ParseDuration(info.Item("CPU", field) + "s")
+		if err != nil {
+			s.t.Fatalf("redistest: read CPU time: %s: %v", field, err)
+		}
+		used += part
+	}
+	return used
 }
