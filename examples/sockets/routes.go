@@ -14,6 +14,9 @@ var page embed.FS
 
 // authenticate returns the ID of the request's user, or "". It accepts two fixed tokens. Replace it with
 // your own check, whose IDs must be unique across tenants. A page cannot add a header to a socket, so use a cookie.
+//
+// For each message of a socket, authenticate gets the handshake's request again, and must look up the login again.
+// A single-use ticket would fail there, and a user cached in the request's context would stay logged in.
 func authenticate(r *http.Request) string {
 	cookie, err := r.Cookie("token")
 	if err != nil {

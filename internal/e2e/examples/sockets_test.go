@@ -1,12 +1,14 @@
 package examples_test
 
 import (
+	"fmt"
 	"net"
 	"net/http"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/chromedp/chromedp"
 	"github.com/gorilla/websocket"
@@ -40,7 +42,7 @@ func TestSocketsStartWithOneCommand(t *testing.T) {
 	t.Parallel()
 	addr := redistest.FreeAddr(t)
 	shell := startShell(t, checkout, sample(t, socketsGuide, "sh", "go -C examples/sockets run . "), "serving on http://"+addr,
-		"ADDR="+addr, "REDIS_ADDR=", "OPENAI_API_KEY=", "OPENAI_BASE_URL=", "TELEGRAM_BOT_TOKEN=")
+		"ADDR="+addr, "REDIS_ADDR=", "OPENAI_API_KEY=", "OPENAI_BASE_URL=", "TELEGRAM_BOT_TOKEN=", "TELEGRAM_POLLING=")
 
 	first := askOverSocket(t, addr, "hello")
 	assert.Equal(t, "done", first.Kind)
@@ -75,8 +77,9 @@ func TestSocketsCopyRunsWithoutTheDemo(t *testing.T) {
 // A socketSite is two pods of examples/sockets behind the manual's nginx, and a tab with their page.
 type socketSite struct {
 	*site
-	link *redistest.Proxy // the pods' connection to Redis
-	tab  tab
+	link    *redistest.Proxy // the pods' connection to Redis
+	network *redistest.Proxy // the tab's connection to nginx
+	tab     tab
 }
 
 func startSocketSite(t *testing.T) socketSite {
@@ -93,7 +96,8 @@ func startSocketSite(t *testing.T) socketSite {
 	addr := redistest.FreeAddr(t)
 	addresses := strings.NewReplacer("127.0.0.1:8080", addr, "127.0.0.1:8081", s.pods[0].addr, "127.0.0.1:8082", s.pods[1].addr)
 	runNginx(t, addresses.Replace(sample(t, "operation/deployment.md", "nginx", "proxy_pass")))
-	_, port, err := net.SplitHostPort(addr)
+	s.network = redistest.NewProxy(t, addr)
+	_, port, err := net.SplitHostPort(s.network.Addr())
 	require.NoError(t, err)
 
 	s.page = "http://" + net.JoinHostPort(chromium.Host, port) + "/"
@@ -189,7 +193,7 @@ func TestSocketPageSurvivesADeployAndAnOutage(t *testing.T) {
 		p.Restart()
 	}
 	s.nextCall().finish("three")
-	b.shows("hi", "one two", "during the deploy", "three")
+	b.endsWith("hi", "one two", "during the deploy", "three") // The answer must be saved before the outage.
 
 	s.link.Refuse(true)
 	s.link.CutAll()
@@ -198,4 +202,52 @@ func TestSocketPageSurvivesADeployAndAnOutage(t *testing.T) {
 	s.link.Refuse(false)
 	s.nextCall().finish("four")
 	b.shows("hi", "one two", "during the deploy", "three", "during the outage", "four")
+}
+
+// skipSeconds advances the page's clock, and waits until the page has had time to check for silence.
+func (s socketSite) skipSeconds(seconds int) {
+	s.t.Helper()
+	s.tab.run(fmt.Sprintf(`{ const now = Date.now; Date.now = () => now() + %d * 1000 }
+		window.checked = false; setTimeout(() => { checked = true }, 1100)`, seconds))
+	s.tab.until("checked")
+}
+
+func TestSocketPageReplacesOnlyASilentSocket(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	b.run(`window.dropped = []; const { close } = WebSocket.prototype;
+		WebSocket.prototype.close = function () { dropped.push(this); close.call(this) }`)
+
+	s.skipSeconds(60) // without a message
+	call := s.begin("hi")
+	s.skipSeconds(16)
+	call.words <- "two "
+	b.shows("hi", "one two ")
+	s.skipSeconds(16)
+	b.until("dropped.length === 0")
+
+	s.network.Late(`"kind":"text"`, time.Hour) // Nothing more arrives on this connection.
+	call.finish("three")
+	s.untilKeysHeld(0)
+	s.skipSeconds(30)
+	b.endsWith("hi", "one two three")
+	b.until("dropped.length === 1 && dropped[0].readyState === WebSocket.CLOSING") // The page has not waited for the close event.
+}
+
+func TestSocketPageAsksForALogin(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+
+	call := s.begin("hi")
+	b.run(`document.cookie = "token=expired"`)
+	call.finish("two")
+	b.endsWith("hi", "one two", "Please log in.")
+
+	s.network.CutAll() // The pod closes the socket too, if authenticate rejects the cookie of its handshake.
+	b.say("more")
+	b.shows("hi", "one two", "more", "Please log in.")
+
+	b.run(`document.cookie = "token=ann-token"`)
+	s.nextCall().finish("three")
+	b.endsWith("hi", "one two", "more", "three")
 }

@@ -55,6 +55,25 @@ func TestWebhookAnswersOnlyAUsersText(t *testing.T) {
 	assert.Equal(t, []string{"7 1: milk"}, s.telegram.posts())
 	assert.Equal(t, tokensPerAnswer, s.usedTokens("telegram:7"))
 	assert.Zero(t, s.usedTokens("7"))
+	assert.Empty(t, s.telegram.updates.callTimes(), "A bot with a webhook does not poll.")
+}
+
+func TestStartAndHelpGetAFreeGreeting(t *testing.T) {
+	s, a, b := start(t)
+	commands := []string{"/start", "/start from-a-link", "/help@chat_bot"}
+	for i, command := range commands {
+		a.deliver(i, 7, command)
+		b.deliver(i, 7, command)
+		s.telegram.awaitPosts(i + 1)
+		assert.Contains(t, s.telegram.posts()[i], "/stop")
+	}
+	assert.Empty(t, s.model.calls())
+
+	a.deliver(9, 7, "/starter?")
+	a.shutDown()
+	b.shutDown()
+	assert.Equal(t, []string{"/starter?"}, s.model.lastPrompt())
+	assert.Len(t, s.telegram.posts(), len(commands)+1)
 }
 
 func TestLongAnswerArrivesWhole(t *testing.T) {
@@ -120,6 +139,26 @@ func TestBotLosesNoMessageInAnOutage(t *testing.T) {
 	assert.Equal(t, []string{"7 1: slow", "7 2: tea", "8 3: milk"}, s.telegram.posts())
 }
 
+func TestBotKeepsTheOrderOfMessagesAcrossPods(t *testing.T) {
+	s, a, b := start(t)
+	a.deliver(1, 7, "slow 1")
+	s.model.awaitCall("slow 1")
+	a.deliver(2, 7, "slow 2")
+	s.awaitWaiters(1)
+	a.deliver(3, 7, "tea?")
+	time.Sleep(500 * time.Millisecond) // Messages that arrive together can run in any order.
+	b.deliver(4, 7, "milk?")
+	s.awaitWaiters(2)
+
+	a.deliver(5, 7, "/stop")
+	s.model.awaitCall("slow 2")
+	s.awaitWaiters(2) // The third message has reached Redis after the fourth.
+
+	s.model.release()
+	s.telegram.awaitPosts(4)
+	assert.Equal(t, []string{"slow 1", "slow 2", "tea?", "milk?"}, s.model.calls())
+}
+
 // 300 messages exceed the queue of one key.
 func TestBotAnswersABurst(t *testing.T) {
 	const count = 300
@@ -137,17 +176,36 @@ func TestBotAnswersABurst(t *testing.T) {
 	assert.Equal(t, count+1, len(s.model.calls()))
 }
 
+// Without Pub/Sub, each message that waits in Redis polls for its key.
+func TestBotKeepsABacklogAwayFromRedis(t *testing.T) {
+	s := newSite(t) // not parallel, because its burst would slow down other tests
+	require.NoError(t, s.redis.Client().Do(t.Context(), "acl", "setuser", "default", "resetchannels").Err())
+	a := s.startPod(buildService(t))
+	for i := range 200 { // more than the default queue of a key
+		a.deliver(i, 7, "slow "+strconv.Itoa(i))
+	}
+	s.model.awaitCall("slow 0")
+
+	before := a.link.Received()
+	time.Sleep(2 * time.Second)
+	assert.Less(t, a.link.Received()-before, 20_000, "bytes to Redis")
+}
+
 func TestWrongSettingStopsTheStartAndShowsNoSecret(t *testing.T) {
 	t.Parallel()
+	tg := startTelegram(t)
 	for advice, env := range map[string][]string{
 		"set TELEGRAM_WEBHOOK_SECRET":               {"TELEGRAM_BOT_TOKEN=1:hidden"},
 		"set TELEGRAM_BOT_TOKEN":                    {"TELEGRAM_BOT_TOKEN=bot1:hidden", "TELEGRAM_WEBHOOK_SECRET=hidden"},
 		"remove the quotes from TELEGRAM_BOT_TOKEN": {`TELEGRAM_BOT_TOKEN="1:hidden"`},
+		"set TELEGRAM_POLLING":                      {"TELEGRAM_BOT_TOKEN=1:hidden", "TELEGRAM_POLLING=hidden"},
+		"the token from BotFather":                  {"TELEGRAM_POLLING=1"},
+		"or set TELEGRAM_POLLING=1":                 {"TELEGRAM_BOT_TOKEN=1:hidden", "TELEGRAM_POLLING=0"},
 		"set REDIS_ADDR":                            {"REDIS_ADDR=redis://:hidden%@localhost"},
 		"set OPENAI_BASE_URL":                       {"OPENAI_BASE_URL=localhost/hidden"},
 	} {
 		cmd := exec.Command(buildService(t))
-		cmd.Env = append(env, "ADDR=127.0.0.1:0")
+		cmd.Env = append(env, "ADDR=127.0.0.1:0", "TELEGRAM_API_URL="+tg.url)
 		p := proctest.Start(t, cmd)
 		p.WaitFor(advice)
 		assert.Equal(t, 1, p.ExitCode())

@@ -63,13 +63,15 @@ func buildService(t *testing.T, flags ...string) string {
 	return proctest.BuildIn(t, serviceDir, ".", flags...)
 }
 
-// buildAdapted builds the service with a reader's changes: testdata/panics.go, and pairs of an old and a new text.
+// buildAdapted builds the service with a reader's changes: the files in testdata, and pairs of an old and a new text.
 func buildAdapted(t *testing.T, changes ...string) string {
 	dir, err := filepath.Abs(serviceDir)
 	require.NoError(t, err)
-	panics, err := filepath.Abs("testdata/panics.go")
-	require.NoError(t, err)
-	replace := map[string]string{filepath.Join(dir, "panics.go"): panics}
+	replace := map[string]string{}
+	for _, name := range []string{"login.go", "panics.go"} {
+		replace[filepath.Join(dir, name)], err = filepath.Abs(filepath.Join("testdata", name))
+		require.NoError(t, err)
+	}
 
 	files, err := filepath.Glob(filepath.Join(dir, "*.go"))
 	require.NoError(t, err)
@@ -95,18 +97,20 @@ func writeTemp(t *testing.T, text string) (path string) {
 	return path
 }
 
-func (s *site) startPod(binary string) *pod {
+// startPod starts a pod with a webhook. env overrides its variables.
+func (s *site) startPod(binary string, env ...string) *pod {
 	p := &pod{t: s.t, addr: redistest.FreeAddr(s.t), link: redistest.NewProxy(s.t, s.redis.Addr())}
 	cmd := exec.Command(binary)
 	cmd.Env = []string{
 		"ADDR=" + p.addr, "REDIS_ADDR=" + p.link.Addr(), "OPENAI_BASE_URL=" + s.model.url, "GORACE=atexit_sleep_ms=0",
 		"TELEGRAM_BOT_TOKEN=" + botToken, "TELEGRAM_WEBHOOK_SECRET=" + webhookSecret, "TELEGRAM_API_URL=" + s.telegram.url,
 	}
+	cmd.Env = append(cmd.Env, env...)
 	p.Process = proctest.Start(s.t, cmd)
 	p.WaitFor("serving on")
 
 	s.t.Cleanup(func() {
-		for _, text := range []string{"DATA RACE", botToken, webhookSecret} {
+		for _, text := range []string{"DATA RACE", botSecret, webhookSecret} {
 			assert.NotContains(s.t, p.Output(), text)
 		}
 	})

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/gorilla/websocket"
 	"github.com/stretchr/testify/assert"
@@ -34,6 +35,24 @@ func TestShutdownCutsNoAnswer(t *testing.T) {
 
 	assert.Equal(t, "[done]2: slow milk", b.connect("bob").ask(question("m1", "slow milk?")))
 	assert.Equal(t, "[done]4: soup", b.connect("ann").ask(question("m3", "soup?")))
+}
+
+func TestSilentModelDoesNotSilenceTheSocket(t *testing.T) {
+	s, a, _ := start(t)
+	ann := a.connect("ann")
+	require.Equal(t, "[done]1: tea", ann.ask(question("m1", "tea?"))) // must get no heartbeat afterwards
+	ann.start(question("m2", "slow?"))
+
+	for range 2 {
+		since := time.Now()
+		heartbeat, err := ann.read()
+		require.NoError(t, err)
+		assert.Equal(t, reply{ID: "m2", Kind: "text"}, heartbeat)
+		assert.Less(t, time.Since(since), 20*time.Second, "The page allows 30 s, including 10 s of waiting for the key.")
+	}
+
+	s.model.release()
+	assert.Equal(t, "[done]2: slow", ann.last().String())
 }
 
 func TestSocketRunsAtMostFourMessages(t *testing.T) {

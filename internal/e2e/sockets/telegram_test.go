@@ -17,14 +17,16 @@ import (
 )
 
 const (
-	botToken      = "123456:ABC-DEF1234ghIkl"
+	botSecret     = "ABC-DEF1234ghIkl"
+	botToken      = "123456:" + botSecret
 	webhookSecret = "the-webhook_secret"
 )
 
-// A telegram imitates sendMessage, by https://core.telegram.org/bots/api.
+// A telegram imitates sendMessage and getUpdates, by https://core.telegram.org/bots/api.
 type telegram struct {
-	t   *testing.T
-	url string
+	t       *testing.T
+	url     string
+	updates *updateQueue
 
 	mu         sync.Mutex
 	posted     []string  // each like "7 text", with the chat's ID
@@ -33,19 +35,24 @@ type telegram struct {
 }
 
 func startTelegram(t *testing.T) *telegram {
-	tg := &telegram{t: t}
+	tg := &telegram{t: t, updates: &updateQueue{t: t, nextID: 5000}}
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /bot"+botToken+"/sendMessage", tg.sendMessage)
+	mux.Handle("POST /bot"+botToken+"/getUpdates", tg.updates)
+	mux.HandleFunc("/bot"+botToken+"/", func(_ http.ResponseWriter, r *http.Request) { t.Errorf("unexpected call of %s", r.URL) })
+	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { refuse(w, http.StatusUnauthorized, "Unauthorized", "") })
 	tg.url = sitetest.Serve(t, mux, false).URL
 	return tg
 }
 
+// refuse responds with an error of the API. more has further members of the JSON object.
+func refuse(w http.ResponseWriter, status int, description, more string) {
+	w.WriteHeader(status)
+	fmt.Fprintf(w, `{"ok":false,"error_code":%d,"description":%q%s}`, status, description, more)
+}
+
 // sendMessage drops its connection after a post that ends with "dropped".
 func (tg *telegram) sendMessage(w http.ResponseWriter, r *http.Request) {
-	refuse := func(status int, description, more string) {
-		w.WriteHeader(status)
-		fmt.Fprintf(w, `{"ok":false,"error_code":%d,"description":%q%s}`, status, description, more)
-	}
 	var post struct {
 		ChatID    int64  `json:"chat_id"`
 		Text      string `json:"text"`
@@ -59,13 +66,13 @@ func (tg *telegram) sendMessage(w http.ResponseWriter, r *http.Request) {
 	defer tg.mu.Unlock()
 	switch {
 	case strings.TrimSpace(post.Text) == "":
-		refuse(http.StatusBadRequest, "Bad Request: message text is empty", "")
+		refuse(w, http.StatusBadRequest, "Bad Request: message text is empty", "")
 	case len(utf16.Encode([]rune(post.Text))) > 4096:
-		refuse(http.StatusBadRequest, "Bad Request: message is too long", "")
+		refuse(w, http.StatusBadRequest, "Bad Request: message is too long", "")
 	case post.ParseMode != "":
-		refuse(http.StatusBadRequest, "Bad Request: can't parse entities", "")
+		refuse(w, http.StatusBadRequest, "Bad Request: can't parse entities", "")
 	case time.Now().Before(tg.floodUntil):
-		refuse(http.StatusTooManyRequests, "Too Many Requests: retry after 1", `,"parameters":{"retry_after":1}`)
+		refuse(w, http.StatusTooManyRequests, "Too Many Requests: retry after 1", `,"parameters":{"retry_after":1}`)
 	default:
 		tg.posted = append(tg.posted, fmt.Sprint(post.ChatID, " ", post.Text))
 		if len(tg.posted) == tg.floodAfter {

@@ -9,7 +9,10 @@ import (
 	"strings"
 )
 
-func init() { http.DefaultTransport = panickingTransport{http.DefaultTransport} }
+func init() {
+	http.DefaultTransport = panickingTransport{http.DefaultTransport}
+	telegramClient.Transport = panickingTransport{telegramClient.Transport}
+}
 
 type panickingTransport struct{ http.RoundTripper }
 
