@@ -20,6 +20,9 @@ var (
 	repositoryLink = regexp.MustCompile(`https://github\.com/reqlock/reqlock/(?:blob|tree)/main/([\w./-]*\w)(?:#([\w-]+))?`)
 	referenceLink  = regexp.MustCompile(`https://pkg\.go\.dev/github\.com/reqlock/reqlock([\w/-]*)(?:#([\w.-]*\w))?`)
 	pageMention    = regexp.MustCompile(` (docs/[\w/-]+\.md)(?:#([\w-]+))?`)
+
+	internalTestFile = regexp.MustCompile(`\binternal/[\w./-]+(_test\.go|\.test\.m?js)\b`)
+	contributorsPage = regexp.MustCompile(`^(CONTRIBUTING\.md|docs/contributing/|internal/)`)
 )
 
 // TestDocsRelativeLinks checks the links from one page to another page or to a file.
@@ -40,6 +43,18 @@ func TestDocsRelativeLinks(t *testing.T) {
 				target = filepath.Join(filepath.Dir(page), path)
 			}
 			known.assertResolves(t, page, target, anchor)
+		}
+	}
+}
+
+// Code in a test file can depend on the rest of its package, so a user's copy may not compile.
+func TestDocsSendNoUserToAnInternalTestFile(t *testing.T) {
+	t.Chdir("../../..")
+	usersPages := slices.DeleteFunc(glob(t, pages...), contributorsPage.MatchString)
+
+	for _, page := range usersPages {
+		for _, file := range internalTestFile.FindAllString(read(t, page), -1) {
+			t.Errorf("%s: refers to %s: put the code on the page, inside <details> if few readers need it", page, file)
 		}
 	}
 }

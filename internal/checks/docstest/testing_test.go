@@ -21,7 +21,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
-// This file has the tests that docs/guides/testing.md shows or links to.
+// This file has the tests that docs/guides/testing.md shows.
 
 // newRouter stands for the reader's service.
 func newRouter(locks lock.Locker, chargeTime time.Duration) http.Handler {

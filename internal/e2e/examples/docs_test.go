@@ -23,17 +23,17 @@ import (
 
 // This file has the prompt cache of docs/guides/prompt-cache.md, and the sample in the comment of quota.Transport.
 
-type assistant struct {
-	client openai.Client
-	cache  *once.Runner
-}
-
 func newAssistant(locks lock.Locker, client openai.Client) (*assistant, error) {
 	cache, err := once.New(locks, "answers", 10*time.Minute, once.WithRepeatable(), once.WithWait(time.Minute))
 	if err != nil {
 		return nil, err
 	}
 	return &assistant{client: client, cache: cache}, nil
+}
+
+type assistant struct {
+	client openai.Client
+	cache  *once.Runner
 }
 
 // A reply is stored as JSON, so its fields must be exported.

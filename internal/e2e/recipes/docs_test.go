@@ -52,23 +52,28 @@ func guardSessions(locks lock.Locker, manager *scs.SessionManager, routes http.H
 	return guarded(manager.LoadAndSave(routes))
 }
 
-func withDownloads(manager *scs.SessionManager, token func(*http.Request) string,
-	guarded, authorize func(http.Handler) http.Handler, routes, download http.Handler,
-) http.Handler {
-	// loadOnly loads the session without saving it.
-	loadOnly := func(next http.Handler) http.Handler {
-		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			ctx, err := manager.Load(r.Context(), token(r))
-			if err != nil {
-				http.Error(w, "try again later", http.StatusServiceUnavailable)
-				return
-			}
-			w.Header().Add("Vary", "Cookie") // A cache must not give the response to another user.
-			next.ServeHTTP(w, r.WithContext(ctx))
-		})
-	}
+// loadOnly loads the session without saving it.
+func loadOnly(manager *scs.SessionManager, next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		var token string // Without a cookie, the session is empty.
+		if cookie, err := r.Cookie(manager.Cookie.Name); err == nil {
+			token = cookie.Value
+		}
+
+		ctx, err := manager.Load(r.Context(), token)
+		if err != nil {
+			http.Error(w, "try again later", http.StatusServiceUnavailable)
+			return
+		}
+
+		w.Header().Add("Vary", "Cookie") // A cache must not give the response to another user.
+		next.ServeHTTP(w, r.WithContext(ctx))
+	})
+}
+
+func withDownloads(manager *scs.SessionManager, guarded, authorize func(http.Handler) http.Handler, routes, download http.Handler) http.Handler {
 	mux := http.NewServeMux()
-	mux.Handle("GET /files/{name}", loadOnly(authorize(download)))
+	mux.Handle("GET /files/{name}", loadOnly(manager, authorize(download)))
 	mux.Handle("/", guarded(manager.LoadAndSave(routes)))
 	return mux
 }

@@ -20,8 +20,6 @@ func TestDownloadNeitherBlocksNorUndoesALogout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		manager, routes := scsRoutes(t)
 		manager.IdleTimeout = time.Hour
-		var session string
-		token := func(*http.Request) string { return session }
 		authorize := func(next http.Handler) http.Handler {
 			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if !manager.Exists(r.Context(), "user") {
@@ -35,10 +33,13 @@ func TestDownloadNeitherBlocksNorUndoesALogout(t *testing.T) {
 			time.Sleep(time.Minute)
 			_, _ = io.WriteString(w, "file")
 		})
-		site := withDownloads(manager, token, httplock.New(memlock.New(), keyfuncs.Const("session")), authorize, routes, download)
+		site := withDownloads(manager, httplock.New(memlock.New(), keyfuncs.Const("session")), authorize, routes, download)
+		var session *http.Cookie
 		get := func(path string) *http.Response {
 			r := httptest.NewRequest(http.MethodGet, path, nil)
-			r.AddCookie(&http.Cookie{Name: "session", Value: session})
+			if session != nil {
+				r.AddCookie(session)
+			}
 			w := httptest.NewRecorder()
 			site.ServeHTTP(w, r)
 			return w.Result()
@@ -46,7 +47,9 @@ func TestDownloadNeitherBlocksNorUndoesALogout(t *testing.T) {
 
 		cookies := get("/login").Cookies()
 		require.Len(t, cookies, 1)
-		session = cookies[0].Value
+		assert.Equal(t, http.StatusUnauthorized, get("/files/report").StatusCode, "without the cookie")
+
+		session = cookies[0]
 		downloaded := make(chan int)
 		go func() { downloaded <- get("/files/report").StatusCode }()
 		synctest.Wait()

@@ -58,6 +58,7 @@ func echoGuard(guard *middleware.Guard) echo.MiddlewareFunc {
 	}
 }
 
+// import echo5 "github.com/labstack/echo/v5"
 func echo5Guard(guard *middleware.Guard) echo5.MiddlewareFunc {
 	return func(next echo5.HandlerFunc) echo5.HandlerFunc {
 		handler := echo5.WrapMiddleware(httplock.Wrap(guard))(func(c *echo5.Context) error {
