@@ -1,8 +1,12 @@
 package recipes_test
 
 import (
+	"bytes"
+	"context"
 	"database/sql"
 	"fmt"
+	"io"
+	"net"
 	"net/http"
 	"strings"
 	"sync"
@@ -12,9 +16,12 @@ import (
 
 	"github.com/gin-gonic/gin"
 	"github.com/gorilla/mux"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -58,7 +65,7 @@ func TestCheckoutNeedsNoCoupon(t *testing.T) {
 const twoAccounts = "CREATE TABLE accounts (id uuid PRIMARY KEY, balance bigint);" +
 	"INSERT INTO accounts VALUES ('" + ann + "', 100), ('" + bob + "', 100)"
 
-// readBalances returns the balances of ann and bob.
+// readBalances returns all balances, starting with those of ann and bob.
 func readBalances(t *testing.T, db *sql.DB) (balances string) {
 	require.NoError(t, db.QueryRow("SELECT string_agg(balance::text, ' ' ORDER BY id) FROM accounts").Scan(&balances))
 	return balances
@@ -85,24 +92,123 @@ func TestOnlyAValidTransferMovesMoney(t *testing.T) {
 	assert.Equal(t, "0 200", readBalances(t, db))
 }
 
-func TestRetryAfterAFailedCommitDoesNotTransfer(t *testing.T) {
-	// The handler cannot distinguish this failure from a commit whose reply was lost.
-	db := openDatabase(t, twoAccounts,
-		"CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE division_by_zero; END'",
-		"CREATE CONSTRAINT TRIGGER at_commit AFTER UPDATE ON accounts INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fail()")
+// serveTransfers starts two pods. It returns a function that sends one transfer of 10 from ann to bob, or its retry.
+func serveTransfers(t *testing.T, db *sql.DB) func(pod int) sitetest.Answer {
 	post := startPods(t, func(router *gin.Engine, locks lock.Locker) error {
 		return addTransfers(router, locks, userKey, user, func(c *gin.Context) {
-			assert.Error(t, changeBalances(c.Request.Context(), db, ann, bob, 10))
-			c.Status(http.StatusServiceUnavailable)
+			if err := changeBalances(c.Request.Context(), db, ann, bob, 10); err != nil {
+				c.String(http.StatusServiceUnavailable, "%v", err)
+				return
+			}
+			c.Status(http.StatusCreated)
 		})
 	})
-	transfer := func(pod int) sitetest.Answer {
+
+	return func(pod int) sitetest.Answer {
 		return post(pod, "/transfers", jsonBody, sitetest.Set("X-User", ann), sitetest.Set("Idempotency-Key", "a"),
 			sitetest.Body(`{"to":"`+bob+`"}`))
 	}
+}
+
+// A commitConn is a connection to PostgreSQL that calls a function before it sends COMMIT.
+type commitConn struct {
+	net.Conn
+	beforeCommit func(*commitConn)
+	loseReplies  atomic.Bool
+}
+
+func (c *commitConn) Write(p []byte) (int, error) {
+	if bytes.HasSuffix(p, []byte("commit\x00")) {
+		c.beforeCommit(c)
+	}
+	return c.Conn.Write(p)
+}
+
+func (c *commitConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if c.loseReplies.Load() {
+		return 0, io.EOF
+	}
+	return n, err
+}
+
+// openSerializable opens a database with SERIALIZABLE transactions, and calls beforeFirstCommit once.
+func openSerializable(t *testing.T, url string, beforeFirstCommit func(*commitConn)) *sql.DB {
+	var first sync.Once
+	beforeCommit := func(c *commitConn) { first.Do(func() { beforeFirstCommit(c) }) }
+
+	config, err := pgx.ParseConfig(url)
+	require.NoError(t, err)
+	config.RuntimeParams["default_transaction_isolation"] = "serializable"
+	config.DialFunc = func(ctx context.Context, network, addr string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, network, addr)
+		if err != nil {
+			return nil, err
+		}
+		return &commitConn{Conn: conn, beforeCommit: beforeCommit}, nil
+	}
+
+	db := stdlib.OpenDB(*config)
+	t.Cleanup(func() { _ = db.Close() })
+	return db
+}
+
+func TestRetryAfterASerializationFailureAtTheCommitTransfers(t *testing.T) {
+	url := pgtest.Database(t)
+	pgtest.Exec(t, url, twoAccounts)
+	other := pgtest.Pool(t, url)
+	db := openSerializable(t, url, func(*commitConn) {
+		// Each transaction writes into a range that the other has read, and this one commits first.
+		_, err := other.Exec(t.Context(), "BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT * FROM accounts;"+
+			"INSERT INTO accounts VALUES ('"+nobody+"', 0); COMMIT")
+		assert.NoError(t, err)
+	})
+	transfer := serveTransfers(t, db)
+
+	require.Contains(t, transfer(0).Text, "SQLSTATE 40001")
+	require.Equal(t, "100 100 0", readBalances(t, db))
+
+	assert.Equal(t, http.StatusCreated, transfer(1).StatusCode)
+	assert.Equal(t, "90 110 0", readBalances(t, db))
+}
+
+func TestTransferDebitsOnceIfTheReplyToItsCommitIsLost(t *testing.T) {
+	url := pgtest.Database(t)
+	pgtest.Exec(t, url, twoAccounts)
+	db := openSerializable(t, url, func(c *commitConn) { c.loseReplies.Store(true) })
+	transfer := serveTransfers(t, db)
 
 	require.Equal(t, http.StatusServiceUnavailable, transfer(0).StatusCode)
 	assert.Contains(t, transfer(1).Text, "outcome_unknown")
+	assert.Equal(t, "90 110", readBalances(t, db))
+}
+
+func TestRetryAfterAFailedCommitDoesNotTransfer(t *testing.T) {
+	// This error is in the same class as a serialization failure, but does not prove a rollback.
+	db := openDatabase(t, twoAccounts,
+		"CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE statement_completion_unknown; END'",
+		"CREATE CONSTRAINT TRIGGER at_commit AFTER UPDATE ON accounts INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fail()")
+	transfer := serveTransfers(t, db)
+
+	require.Contains(t, transfer(0).Text, "SQLSTATE 40003")
+	assert.Contains(t, transfer(1).Text, "outcome_unknown")
+}
+
+func TestCancelledTransferStopsWaitingForAFullPool(t *testing.T) {
+	db := openDatabase(t, twoAccounts)
+	db.SetMaxOpenConns(1)
+	taken, err := db.Conn(t.Context())
+	require.NoError(t, err)
+	defer taken.Close()
+
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	result := make(chan error, 1)
+	go func() { result <- changeBalances(ctx, db, ann, bob, 10) }()
+	require.Eventually(t, func() bool { return db.Stats().WaitCount == 1 }, time.Minute, time.Millisecond)
+
+	cancel()
+	assert.ErrorIs(t, <-result, context.Canceled, "the transfer waited for its own timeout")
 }
 
 // If only the payer is locked, as for a busy payee, the two transactions run concurrently.
