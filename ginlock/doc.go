@@ -33,9 +33,9 @@
 // and context values, but no lease. After an aborted response it finds no headers there, because
 // [gin.Recovery] would log them. [QuietAborts] keeps such a response out of the crash log.
 //
-// The guard replaces c.Writer. Handlers MUST write the status and the body to the current
+// The guard replaces c.Writer. Handlers must write the status and the body to the current
 // c.Writer. A writer that outer middleware has saved, as for a session, can still set headers.
-// With [middleware.WithJoin], handlers MUST use that writer and call c.Copy only before their
+// With [middleware.WithJoin], handlers must use that writer and call c.Copy only before their
 // first write, because another goroutine then uses gin's own writer.
 //
 // # Shared responses
@@ -48,7 +48,7 @@
 // at all, or end with an error and no body (c.Error, c.AbortWithError, c.Bind). Each request
 // then runs the handlers itself. Bytes that outer middleware appends are never shared.
 //
-// Values from c.Set do not make requests different. A user who is stored only there MUST be
+// Values from c.Set do not make requests different. A user who is stored only there must be
 // part of the key, of [middleware.WithCaller] or of [middleware.WithFingerprint].
 //
 // # Rare cases

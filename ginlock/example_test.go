@@ -17,6 +17,45 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
+// While a user's request runs, that user's second request gets 429.
+func Example() {
+	locks := memlock.New() // or redsynclock.New, to exclude other processes too
+	key := keyfuncs.Join(keyfuncs.Const("user"), ginlock.Value("userID"))
+
+	router := gin.New()
+	router.Use(gin.Recovery(), ginlock.QuietAborts())
+	router.Use(func(c *gin.Context) { c.Set("userID", "u1") }) // your authentication
+
+	// This guards all later routes, so register routes that only read before it.
+	router.Use(ginlock.New(locks, key,
+		middleware.WithWait(0), // By default, the second request waits for up to three seconds.
+		middleware.WithDetach(time.Minute)))
+
+	started, finish := make(chan struct{}), make(chan struct{})
+	router.POST("/checkout", func(c *gin.Context) {
+		close(started)
+		<-finish // your slow work
+		c.Status(http.StatusCreated)
+	})
+
+	post := func() int {
+		w := httptest.NewRecorder()
+		router.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/checkout", nil))
+		return w.Code
+	}
+
+	first := make(chan int)
+	go func() { first <- post() }()
+	<-started
+	fmt.Println("second request:", post())
+
+	close(finish)
+	fmt.Println("first request:", <-first)
+	// Output:
+	// second request: 429
+	// first request: 201
+}
+
 func ExampleNew() {
 	locks := memlock.New() // or redsynclock.New, to exclude other processes too
 

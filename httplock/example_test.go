@@ -14,6 +14,41 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
+// While a request for an order runs, a second request for that order gets 429.
+func Example() {
+	locks := memlock.New() // or redsynclock.New, to exclude other processes too
+	key := keyfuncs.Join(keyfuncs.Const("order"), keyfuncs.Int(keyfuncs.PathValue("order")))
+	guarded := httplock.New(locks, key,
+		middleware.WithWait(0), // By default, the second request waits for up to three seconds.
+		middleware.WithDetach(time.Minute))
+
+	started, finish := make(chan struct{}), make(chan struct{})
+	ship := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		close(started)
+		<-finish // your slow work
+		w.WriteHeader(http.StatusCreated)
+	})
+	mux := http.NewServeMux()
+	mux.Handle("POST /orders/{order}/ship", guarded(ship))
+
+	post := func() int {
+		w := httptest.NewRecorder()
+		mux.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/orders/42/ship", nil))
+		return w.Code
+	}
+
+	first := make(chan int)
+	go func() { first <- post() }()
+	<-started
+	fmt.Println("second request:", post())
+
+	close(finish)
+	fmt.Println("first request:", <-first)
+	// Output:
+	// second request: 429
+	// first request: 201
+}
+
 func ExampleNew() {
 	locks := memlock.New() // or redsynclock.New, to exclude other processes too
 

@@ -34,17 +34,17 @@
 //
 // # Placement
 //
-//   - If the key uses a path value, the guard MUST run after the router has matched
+//   - If the key uses a path value, the guard must run after the router has matched
 //     the request. With gin, that includes router.Use. With a ServeMux, wrap the
 //     route's handler and not the mux.
-//   - One guard can cover several routes, but it SHOULD NOT cover routes that only
+//   - One guard can cover several routes, but it should not cover routes that only
 //     read, because those requests would wait for the lock or interrupt its holder.
-//     A route that calls [Guard.Stop] or [Guard.Interrupt] MUST NOT be guarded.
-//   - It MUST come after authentication if the key names the user.
-//   - It MUST come before middleware that loads the guarded data or begins a transaction.
+//     A route that calls [Guard.Stop] or [Guard.Interrupt] must not be guarded.
+//   - It must come after authentication if the key names the user.
+//   - It must come before middleware that loads the guarded data or begins a transaction.
 //     Otherwise the next request can read the data before the commit.
-//   - It SHOULD come before middleware that reads the body without restoring it.
-//   - Nested guards with different keys MUST have the same order on every route.
+//   - It should come before middleware that reads the body without restoring it.
+//   - Nested guards with different keys must have the same order on every route.
 //
 // For the order of other middleware, see
 // https://github.com/reqlock/reqlock/blob/main/docs/reference/middleware.md.

@@ -12,8 +12,8 @@
 // as the handler flushes it. [Duplicates] describes equality, slow clients and failures.
 //
 // Requests may be equal only if their clients may see the same response. The user's identity
-// MUST be in the key, a header, the client certificate, [middleware.WithCaller] or
-// [middleware.WithFingerprint]. If one URL leads to different handlers, their keys MUST differ.
+// must be in the key, a header, the client certificate, [middleware.WithCaller] or
+// [middleware.WithFingerprint]. If one URL leads to different handlers, their keys must differ.
 //
 // # What followers receive
 //

@@ -31,16 +31,16 @@
 //
 // # Requirements
 //
-//   - The guard's key MUST name the user, or a resource of one user. If users share a
-//     key, middleware.WithCaller MUST name the user.
-//   - Redis MUST NOT evict keys, and SHOULD be persistent.
-//   - The lifetime of records SHOULD exceed the time for which clients retry, and the
+//   - The guard's key must name the user, or a resource of one user. If users share a
+//     key, middleware.WithCaller must name the user.
+//   - Redis must not evict keys, and should be persistent.
+//   - The lifetime of records should exceed the time for which clients retry, and the
 //     duration of the slowest handler, because claims have the same lifetime.
-//   - A rate limit SHOULD come before the guard, because clients decide how many
+//   - A rate limit should come before the guard, because clients decide how many
 //     records are created.
-//   - Compression, CORS and request IDs SHOULD come before the guard, so that each
+//   - Compression, CORS and request IDs should come before the guard, so that each
 //     response gets its own.
-//   - A handler that cannot finish a stream MUST panic with http.ErrAbortHandler,
+//   - A handler that cannot finish a stream must panic with http.ErrAbortHandler,
 //     unless [Complete] or [WithComplete] detects the truncation.
 //
 // # Limits

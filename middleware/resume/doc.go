@@ -16,13 +16,13 @@
 // process can serve the log. If the log fails, the connected client still gets its response.
 //
 // A disconnect does not stop the handler, so a stop button needs the stop route. A handler that
-// cannot finish its stream MUST call panic(http.ErrAbortHandler), or the stream can look complete.
+// cannot finish its stream must call panic(http.ErrAbortHandler), or the stream can look complete.
 //
 // A response is logged if it has status 200 and the type text/event-stream, and the handler does
 // not compress it. The client receives each event when its closing empty line is written. The
 // ResponseWriter does not implement the deprecated http.CloseNotifier.
 //
-// All three routes MUST be behind the same authentication. [Resuming] describes the responses, event
+// All three routes must be behind the same authentication. [Resuming] describes the responses, event
 // IDs, clients and failures.
 //
 // [Resuming]: https://github.com/reqlock/reqlock/blob/main/docs/reference/resume.md
