@@ -46,9 +46,20 @@ type config struct {
 type lockerKind string
 
 const (
-	lockerQueue   lockerKind = "queue"
-	lockerRedsync lockerKind = "redsync"
+	lockerRedislock   lockerKind = "redislock"
+	lockerRedsynclock lockerKind = "redsynclock"
 )
+
+// parseLocker also accepts the names from earlier releases.
+func parseLocker(name string) (lockerKind, error) {
+	switch lockerKind(name) {
+	case lockerRedislock, "queue":
+		return lockerRedislock, nil
+	case lockerRedsynclock, "redsync":
+		return lockerRedsynclock, nil
+	}
+	return "", errors.New("must be redislock or redsynclock")
+}
 
 // A policy decides what a message does if its session is busy.
 type policy string
@@ -94,7 +105,7 @@ const (
 func parseConfig(args []string, getenv func(string) string) (config, error) {
 	c := config{
 		listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond,
-		locker: lockerQueue, fallback: fallbackNone,
+		locker: lockerRedislock, fallback: fallbackNone,
 		modelDelay: 150 * time.Millisecond, policy: policyWait, wait: 3 * time.Second, replay: 10 * time.Minute,
 	}
 
@@ -106,7 +117,7 @@ func parseConfig(args []string, getenv func(string) string) (config, error) {
 	flags.Func("redis-wait", "", durationFlag(&c.redisWait))
 	flags.Func("redis-timeout", "", durationFlag(&c.redisTimeout))
 	flags.Func("outage-wait", "", durationFlag(&c.outageWait))
-	flags.Func("locker", "", choiceFlag(&c.locker, lockerQueue, lockerRedsync))
+	flags.Func("locker", "", parsedFlag(&c.locker, parseLocker))
 	flags.StringVar(&upstream, "upstream", "", "")
 	flags.StringVar(&apiKey, "api-key", "", "")
 	flags.IntVar(&c.slots, "upstream-slots", 0, "")

@@ -16,7 +16,7 @@ func noEnv(string) string { return "" }
 func TestParseConfigDefaults(t *testing.T) {
 	c, err := parseConfig(nil, func(string) string { t.Error("the environment was read without -upstream"); return "" })
 	require.NoError(t, err)
-	assert.Equal(t, config{listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond, locker: lockerQueue, modelDelay: 150 * time.Millisecond, policy: policyWait, wait: 10 * time.Second, fallback: fallbackNone, replay: 10 * time.Minute}, c)
+	assert.Equal(t, config{listen: "127.0.0.1:8080", redisWait: 10 * time.Second, redisTimeout: 500 * time.Millisecond, locker: lockerRedislock, modelDelay: 150 * time.Millisecond, policy: policyWait, wait: 10 * time.Second, fallback: fallbackNone, replay: 10 * time.Minute}, c)
 }
 
 func TestParseConfig(t *testing.T) {
@@ -38,6 +38,10 @@ func TestParseConfig(t *testing.T) {
 		{"-redis=redis://u:p@h:1/2", func(c config) any { return c.redis.Addr }, "h:1"},
 		{"-redis=redis://u:p@h:1/2", func(c config) any { return c.redis.Password }, "p"},
 		{"-redis=redis://u:p@h:1/2", func(c config) any { return c.redis.DB }, 2},
+		{"-locker=redislock", func(c config) any { return c.locker }, lockerRedislock},
+		{"-locker=queue", func(c config) any { return c.locker }, lockerRedislock},
+		{"-locker=redsynclock", func(c config) any { return c.locker }, lockerRedsynclock},
+		{"-locker=redsync", func(c config) any { return c.locker }, lockerRedsynclock},
 		{"-wait=0", func(c config) any { return c.wait }, time.Duration(0)},
 		{"-wait 1m", func(c config) any { return c.wait }, time.Minute},
 		{"-policy=wait -wait=0", func(c config) any { return c.policy }, policyWait},
@@ -84,7 +88,7 @@ func TestParseConfigErrors(t *testing.T) {
 		{"-model-delay=fast", `invalid value "fast" for flag -model-delay: must be 0 or a duration such as 500ms or 3s`},
 		{"-fallback=maybe", `invalid value "maybe" for flag -fallback: must be none, local or open`},
 		{"-fallback=", `invalid value "" for flag -fallback: must be none, local or open`},
-		{"-locker=etcd", `invalid value "etcd" for flag -locker: must be queue or redsync`},
+		{"-locker=etcd", `invalid value "etcd" for flag -locker: must be redislock or redsynclock`},
 		{"-policy=queue", `invalid value "queue" for flag -policy: must be wait, reject or interrupt`},
 		{"-policy=reject -wait=5s", "-policy reject never waits: remove -wait, or use -policy wait"},
 		{"-wait=0 -policy=interrupt", "-policy interrupt must wait for the older answer to stop: remove -wait, or set it to at least 1ms"},

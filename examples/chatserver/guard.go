@@ -81,7 +81,7 @@ type locker interface {
 
 // newLocker returns the Locker that -locker selects.
 func newLocker(rdb *redis.Client, c config, observe lock.Observer) (locker, error) {
-	if c.locker == lockerRedsync {
+	if c.locker == lockerRedsynclock {
 		return redsynclock.New(rdb, redsynclock.WithObserver(observe), redsynclock.WithTimeout(c.redisTimeout), redsynclock.WithExpiryEvents())
 	}
 	return redislock.New(rdb, redislock.WithObserver(observe), redislock.WithTimeout(c.redisTimeout), redislock.WithExpiryEvents())

@@ -137,7 +137,7 @@ func TestPolicies(t *testing.T) {
 func TestRedsyncLocker(t *testing.T) {
 	t.Parallel()
 	srv := redistest.Start(t)
-	args := []string{"-locker", "redsync", "-redis", srv.Addr(), "-wait", "0", "-requests-per-minute", "1", "-model-delay"}
+	args := []string{"-locker", "redsynclock", "-redis", srv.Addr(), "-wait", "0", "-requests-per-minute", "1", "-model-delay"}
 	slow, fast := startPod(t, append(args, "1h")...), startPod(t, append(args, "0")...)
 
 	alice := call{user: "alice", session: "s", prompt: "one"}
@@ -156,7 +156,7 @@ func TestRedsyncLocker(t *testing.T) {
 	bob.session = "other"
 	requireOverQuota(t, bob.send(t, slow.url), middleware.RateLimited)
 
-	requireOK(t, bob.send(t, startPod(t, "-locker", "redsync", "-model-delay", "0").url)) // embedded Redis
+	requireOK(t, bob.send(t, startPod(t, "-locker", "redsynclock", "-model-delay", "0").url)) // embedded Redis
 }
 
 func TestChunkedRequestJoins(t *testing.T) {

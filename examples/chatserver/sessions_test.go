@@ -252,7 +252,7 @@ const firstReleaseACL = `~reqlock:* resetchannels &reqlock:inbox:*
 
 func TestResumeOnAnotherPod(t *testing.T) {
 	t.Parallel()
-	for _, locker := range []lockerKind{lockerQueue, lockerRedsync} {
+	for _, locker := range []lockerKind{lockerRedislock, lockerRedsynclock} {
 		t.Run(string(locker), func(t *testing.T) {
 			srv := redistest.Start(t)
 			acl := []any{"ACL", "SETUSER", "chat", "on", ">secret"}

@@ -13,10 +13,11 @@ Server:
   -redis-wait duration    how long to wait for Redis at start-up (default 10s);
                           a server with a -fallback starts without waiting
   -redis-timeout duration time limit of one Redis command (default 500ms)
-  -locker kind            the Locker; all pods must use the same (default queue)
-                            queue    redislock: arrival order and shared answers
-                                     across pods
-                            redsync  redsynclock: redsync mutexes with backoff
+  -locker kind            the Locker, the same on all pods (default redislock)
+                            redislock    arrival order and shared answers across
+                                         pods (alias: queue)
+                            redsynclock  redsync mutexes with backoff
+                                         (alias: redsync)
   -outage-wait duration   how long a message waits for an unavailable Redis
                           before -fallback applies (default 0)
   -fallback mode          what to do while Redis is unavailable (default none)

@@ -35,7 +35,7 @@ func main() {
 	redisWait := flag.Duration("redis-wait", 10*time.Second, "how long to wait for Redis at start-up")
 	redisTimeout := flag.Duration("redis-timeout", 500*time.Millisecond, "time limit of one Redis command")
 	outageWait := flag.Duration("outage-wait", 0, "how long a request waits for an unavailable Redis or ZooKeeper before it gets 503")
-	kind := flag.String("locker", "queue", "`kind` of Locker on Redis, queue or redsync; all pods must use the same")
+	kind := flag.String("locker", "redislock", "`kind` of Locker on Redis, redislock or redsynclock; all pods must use the same")
 	zookeeper := flag.String("zookeeper", "", "comma-separated ZooKeeper `addresses`, to use instead of Redis")
 	flag.Parse()
 
@@ -50,8 +50,9 @@ func main() {
 		log.Fatal("-zookeeper: must be a list of host:port, without a password")
 	}
 
-	if *kind != "queue" && *kind != "redsync" {
-		log.Fatalf("-locker %q: must be queue or redsync", *kind)
+	newLocker, known := redisLockers[*kind]
+	if !known {
+		log.Fatalf("-locker %q: must be redislock or redsynclock", *kind)
 	}
 	if *outageWait != 0 && *outageWait < time.Millisecond {
 		log.Fatalf("-outage-wait %v: must be 0 or at least 1ms", *outageWait)
@@ -77,7 +78,7 @@ func main() {
 		}
 		rdb := redis.NewClient(&redis.Options{Addr: *addr})
 		defer rdb.Close()
-		shared, err := newLocker(rdb, *kind, *redisTimeout)
+		shared, err := newLocker(rdb, *redisTimeout)
 		if err != nil {
 			log.Fatal(err)
 		}

@@ -68,13 +68,16 @@ func TestPaymentContinuesAfterADisconnect(t *testing.T) {
 // The processes start before Redis, and must serve as soon as Redis is up.
 func TestTwoProcessesPayOneOrderSequentially(t *testing.T) {
 	t.Parallel()
-	for kind, lockKey := range map[string]string{"queue": "reqlock:{order:42}:lock", "redsync": "reqlock:mutex:order:42"} {
-		t.Run(kind, func(t *testing.T) {
+	for _, tt := range []struct{ kind, alias, lockKey string }{
+		{"redislock", "queue", "reqlock:{order:42}:lock"},
+		{"redsynclock", "redsync", "reqlock:mutex:order:42"},
+	} {
+		t.Run(tt.kind, func(t *testing.T) {
 			t.Parallel()
 			srv := redistest.Start(t)
 			srv.Kill()
 			var pods [2]*proctest.Process
-			for i := range pods {
+			for i, kind := range []string{tt.kind, tt.alias} {
 				pods[i] = start(t, "-redis", srv.Addr(), "-locker", kind, "-redis-timeout", "500ms")
 				pods[i].WaitFor("waiting for Redis")
 			}
@@ -91,8 +94,8 @@ func TestTwoProcessesPayOneOrderSequentially(t *testing.T) {
 			both.Wait()
 			assert.GreaterOrEqual(t, time.Since(begin), time.Second, "the payments overlapped")
 			assert.NotEqual(t, bodies[0], bodies[1], "the fences are equal")
-			assert.Contains(t, fmt.Sprint(monitor.Stop()), lockKey)
-			assert.Empty(t, srv.Keys(lockKey))
+			assert.Contains(t, fmt.Sprint(monitor.Stop()), tt.lockKey)
+			assert.Empty(t, srv.Keys(tt.lockKey))
 		})
 	}
 }
@@ -118,7 +121,7 @@ func TestStartFails(t *testing.T) {
 		"-zookeeper a/b":                         "must be one host:port",
 		"-zookeeper a/b -redis " + srv.Addr():    "either -redis or -zookeeper",
 		"-outage-wait -1s":                       "must be 0 or at least 1ms",
-		"-locker etcd":                           "must be queue or redsync",
+		"-locker etcd":                           "must be redislock or redsynclock",
 		"-redis-wait 200ms -redis " + srv.Addr(): "cannot use Redis",
 	} {
 		p := start(t, strings.Fields(args)...)

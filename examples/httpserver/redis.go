@@ -20,11 +20,22 @@ type closableLocker interface {
 	io.Closer
 }
 
-func newLocker(rdb *redis.Client, kind string, timeout time.Duration) (closableLocker, error) {
-	if kind == "redsync" {
-		return redsynclock.New(rdb, redsynclock.WithTimeout(timeout))
-	}
+// redisLockers has the constructor for each value of -locker.
+var redisLockers = map[string]func(*redis.Client, time.Duration) (closableLocker, error){
+	"redislock":   newRedislock,
+	"redsynclock": newRedsynclock,
+
+	// the names from earlier releases
+	"queue":   newRedislock,
+	"redsync": newRedsynclock,
+}
+
+func newRedislock(rdb *redis.Client, timeout time.Duration) (closableLocker, error) {
 	return redislock.New(rdb, redislock.WithTimeout(timeout))
+}
+
+func newRedsynclock(rdb *redis.Client, timeout time.Duration) (closableLocker, error) {
+	return redsynclock.New(rdb, redsynclock.WithTimeout(timeout))
 }
 
 // awaitRedis waits until Redis responds. Call it before redislock.New. Otherwise

@@ -70,7 +70,7 @@ func TestUnreachableRedisFiresItsAlertUntilItReturns(t *testing.T) {
 
 func TestKilledPodFiresItsAlert(t *testing.T) {
 	t.Parallel()
-	for _, locker := range []string{"queue", "redsync"} {
+	for _, locker := range []string{"redislock", "redsynclock"} {
 		t.Run(locker, func(t *testing.T) {
 			d := deploy(t, "-locker="+locker, "-model-delay=10s")
 			for range 15 {

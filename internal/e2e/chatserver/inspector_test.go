@@ -20,7 +20,7 @@ import (
 
 func TestInspectorReleasesAHolderOnAnotherPod(t *testing.T) {
 	const user = "<script>console.log(1)</script>"
-	for _, locker := range []string{"queue", "redsync"} {
+	for _, locker := range []string{"redislock", "redsynclock"} {
 		t.Run(locker, func(t *testing.T) {
 			parallel(t)
 			model, runs := startManualModel(t)
