@@ -4,10 +4,12 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"slices"
 	"strconv"
 	"testing"
 	"time"
 
+	"github.com/alicebob/miniredis/v2/server"
 	"github.com/go-redsync/redsync/v4"
 	"github.com/go-redsync/redsync/v4/redis/goredis/v9"
 	"github.com/stretchr/testify/assert"
@@ -84,6 +86,37 @@ func TestCrowdCostsAboutAsMuchAsOneWaiter(t *testing.T) {
 		one := cost(1, time.Second)
 		assert.LessOrEqual(t, cost(200, time.Second), 2*one)
 		assert.Less(t, cost(200, 0), one)
+	})
+}
+
+func TestPausesGrowAndHaveJitter(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		const shortest, longest = 10 * time.Millisecond, 200 * time.Millisecond
+		store := bubble.NewStore(t, bubble.Single)
+		require.NoError(t, store.Servers[0].Set(prefix+"key", "another process"))
+		l, _ := connect(t, store, redsynclock.WithBackoff(shortest, longest))
+
+		var attempts []time.Time
+		store.Servers[0].Server().SetPreHook(func(_ *server.Peer, command string, args ...string) (handled bool) {
+			if command == "SET" && args[0] == prefix+"key" {
+				attempts = append(attempts, time.Now())
+			}
+			return false
+		})
+		_, err := l.Acquire(t.Context(), "key", lock.Options{Wait: 5 * time.Second})
+		require.ErrorIs(t, err, lock.ErrBusy)
+
+		var pauses []time.Duration
+		for i := 1; i < len(attempts)-1; i++ { // The end of the wait cuts the last pause.
+			pauses = append(pauses, attempts[i].Sub(attempts[i-1]))
+		}
+		assert.GreaterOrEqual(t, pauses[0], shortest)
+		assert.LessOrEqual(t, pauses[0], 2*shortest)
+
+		late := pauses[len(pauses)-15:]
+		assert.GreaterOrEqual(t, slices.Min(late), longest/2)
+		assert.LessOrEqual(t, slices.Max(late), longest)
+		assert.Greater(t, slices.Max(late)-slices.Min(late), shortest, "jitter")
 	})
 }
 
