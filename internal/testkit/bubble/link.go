@@ -32,7 +32,7 @@ type route struct {
 	holdRequests             bool
 	holdReplies              bool
 	dialErr                  error // the result of all dials, or nil
-	dials, runningDials      int
+	runningDials             int
 	changed                  chan struct{} // closed and replaced to wake the waiting dials
 }
 
@@ -130,12 +130,6 @@ func (l *Link) ResumeDials() {
 	l.update(func(r *route) { r.holdRequests, r.holdReplies, r.dialErr = false, false, nil })
 }
 
-// Dials returns the number of dials so far.
-func (l *Link) Dials() (n int) {
-	l.update(func(r *route) { n += r.dials })
-	return n
-}
-
 // Sockets returns the number of running dials, plus the connections that the process has not closed.
 func (l *Link) Sockets() (n int) {
 	l.update(func(r *route) {
@@ -191,7 +185,6 @@ func (l *Link) Dial(ctx context.Context, _, addr string) (net.Conn, error) {
 
 func (r *route) dial(ctx context.Context) (net.Conn, error) {
 	r.mu.Lock()
-	r.dials++
 	r.runningDials++
 	delay := r.dialDelay
 	r.mu.Unlock()
