@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -361,8 +362,15 @@ func TestSentinelLockerLeavesAnIsolatedOldMaster(t *testing.T) {
 }
 
 // If the sentinels are unreachable, Lockers keep using the master, and leases survive.
+//
+// The test has its own process, because the first dial makes many round trips through its proxies.
+// If the goroutines of other tests delay each of them, the Locker reports overload.
 func TestSentinelOutageDoesNotAffectLocking(t *testing.T) {
 	t.Parallel()
+	if testkit.Isolate(t) {
+		return
+	}
+
 	const ttl = time.Second
 	sentinel := redistest.StartSentinel(t)
 
