@@ -164,8 +164,8 @@ func TestFailoverUnderLoad(t *testing.T) {
 
 // At 200 requests per second, the first requests of an outage fail within a second, and later
 // requests fail immediately. The service recovers without intervention.
+// The test is serial, because it and the other load tests would delay each other's requests.
 func TestOutageUnderLoad(t *testing.T) {
-	t.Parallel()
 	failures := []struct {
 		name        string
 		begin, over func(*redistest.Server, *redistest.Proxy)

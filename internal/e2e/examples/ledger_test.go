@@ -127,9 +127,9 @@ func overtakeAs(user string) func(*testing.T, *order) outcomes {
 
 // TestLedger crosses each fault with each reaction, for a payment and for a refund, and counts the effects
 // at the provider. No order may be charged or refunded twice, be paid without a charge, or stay blocked.
-// Many cases wait for a lease to end, so all of them run concurrently.
+// Many cases wait for a lease to end, so all of them run concurrently. The test itself is not parallel,
+// because its pods and browser tabs would leave the other tests too little CPU time for their deadlines.
 func TestLedger(t *testing.T) {
-	chromium.Parallel(t)
 	postgres := pgtest.Start(t, "max_connections=600")
 	node := startServer(t, exec.Command(testkit.Program(t, "node", "apt-get install nodejs"), "testdata/clients.mjs"))
 	services := make([]*faultyService, len(faults))
