@@ -143,7 +143,7 @@ func (c *Cluster) Masters() []*Server {
 	c.t.Helper()
 	var masters []*Server
 	now := c.now()
-	for slot := range slots {
+	for _, slot := range now.boundaries() {
 		if m := c.server(now.owner(slot)); m != nil && !slices.Contains(masters, m) {
 			masters = append(masters, m)
 		}

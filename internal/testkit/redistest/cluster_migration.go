@@ -18,6 +18,7 @@ func (c *Cluster) Migrate(key string, to *Server) {
 func (c *Cluster) BeginMigration(key string, to *Server) (finish func()) {
 	c.t.Helper()
 	slot, from := slotOf(key), c.Owner(key)
+	masters := c.inform(from, to) // not in finish, because no lease can be renewed while it runs
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 
@@ -36,7 +37,7 @@ func (c *Cluster) BeginMigration(key string, to *Server) (finish func()) {
 		defer cancel()
 
 		err := moveKeys(ctx, slot, from, to)
-		for _, s := range c.inform(from, to) {
+		for _, s := range masters {
 			if err == nil {
 				err = setSlot(ctx, s, slot, "node", c.ids[to])
 			}

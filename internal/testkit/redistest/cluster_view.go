@@ -3,6 +3,7 @@ package redistest
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -32,6 +33,17 @@ func (v view) owner(slot int) (owner node) {
 		}
 	}
 	return owner
+}
+
+// boundaries returns the slots at which the owner can change, in ascending order.
+func (v view) boundaries() (boundaries []int) {
+	for _, n := range v {
+		for _, r := range n.slots {
+			boundaries = append(boundaries, r[0], r[1]+1)
+		}
+	}
+	slices.Sort(boundaries)
+	return boundaries
 }
 
 // views returns the views of the nodes that respond.
