@@ -229,3 +229,12 @@ test("a program for 0.22.0", async (t) => {
     assert.deepEqual([value, requests.length], [{ code: "outcome_unknown" }, 1]);
   });
 });
+
+test("a program for 0.23.0", async (t) => {
+  await t.test("a purchase is repeated with one key through a busy item and an outage", async (t) => {
+    const buy = async (client) => (await client.fetch(`${site}/items/7/buy`, post)).status;
+    const { value, requests } = await simulate(t, [json(429, { code: "busy" }), json(503, { code: "unavailable" }), json(201, {})], buy, {});
+    assert.deepEqual([value, requests.length], [201, 3]);
+    assert.equal(new Set(requests.map(({ key }) => key)).size, 1);
+  });
+});
