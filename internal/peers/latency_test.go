@@ -92,19 +92,19 @@ func BenchmarkOverhead(b *testing.B) {
 }
 
 // guardedHandlers returns next behind each kind of lock.
-func guardedHandlers(b *testing.B, addr string, next http.Handler) map[string]http.Handler {
+func guardedHandlers(t testing.TB, addr string, next http.Handler) map[string]http.Handler {
 	// The default pool of 10 connections for each core would make the hand-written middleware queue.
 	large := redis.NewClient(&redis.Options{Addr: addr, PoolSize: 100})
-	b.Cleanup(func() { _ = large.Close() })
+	t.Cleanup(func() { _ = large.Close() })
 
 	client := redis.NewClient(&redis.Options{Addr: addr})
-	b.Cleanup(func() { _ = client.Close() })
+	t.Cleanup(func() { _ = client.Close() })
 	scripted, err := redislock.New(client, redislock.WithRestartGrace(0))
-	require.NoError(b, err)
-	b.Cleanup(func() { _ = scripted.Close() })
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = scripted.Close() })
 	polling, err := redsynclock.New(client)
-	require.NoError(b, err)
-	b.Cleanup(func() { _ = polling.Close() })
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = polling.Close() })
 
 	return map[string]http.Handler{
 		"redislock":   httplock.New(scripted, keyfuncs.Header("User"))(next),
