@@ -64,7 +64,14 @@ func run(ctx context.Context, c config, out io.Writer) error {
 		return err
 	}
 	defer closeRedis()
-	demo := &page.Page{Policy: string(c.policy), Wait: c.wait, Fallback: string(c.fallback), ReplayPrompts: c.replayPrompts, Priced: c.money.prices != nil}
+	demo := &page.Page{
+		Policy:        string(c.policy),
+		Wait:          c.wait,
+		Fallback:      string(c.fallback),
+		ReplayPrompts: c.replayPrompts,
+		Priced:        c.money.prices != nil,
+		Unguarded:     c.upstream == nil,
+	}
 	observe, metricsHandler := newMetrics()
 	locks, err := newLocker(rdb, c, func(ctx context.Context, e lock.Event) {
 		demo.Observe(e)

@@ -25,14 +25,18 @@ const securityPolicy = "default-src 'none'; script-src 'self'; style-src 'self';
 // StatusPath is the path that the page polls for the state of Redis.
 const StatusPath = "/page/status.json"
 
-// A Page is the handler for / and /page/. Its exported fields are the flag
-// values that the page explains. Its methods may be called concurrently.
+// A Page is the handler for / and /page/. Its exported fields describe the
+// server's configuration. Its methods may be called concurrently.
 type Page struct {
 	Policy        string
 	Wait          time.Duration
 	Fallback      string
 	ReplayPrompts bool
 	Priced        bool // whether the page shows costs
+
+	// Unguarded declares that the server answers chat requests at POST /page/unguarded,
+	// without a guard. The page then runs each scene there too, for comparison.
+	Unguarded bool
 
 	mu          sync.Mutex
 	failed      int       // number of Redis servers that are unavailable

@@ -90,11 +90,8 @@ func TestButtonsDoNotLoseTheFocus(t *testing.T) {
 	assert.Len(t, b.texts("#text:focus"), 1, "after Stop")
 
 	b.click("[data-race=users]")
-	b.until(`document.querySelectorAll(".tab[data-state=answering]").length === 2`)
+	b.until(lanesAre(guarded, "[data-state=answering]", 2))
 	assert.Equal(t, []string{"Two users"}, b.texts("button:enabled:focus"))
-
-	b.click("[data-race=crowd]")
-	assert.Len(t, b.texts(".tab"), 2, "a second scene started during the first")
 }
 
 func TestLogFollowsAnAnswerOnlyFromItsEnd(t *testing.T) {

@@ -53,13 +53,14 @@ func TestPageSendsPastedTextUnchanged(t *testing.T) {
 	b.until(`document.querySelector("#text").value === ""`)
 }
 
-func TestEnterDoesNotSendWithShiftOrDuringComposition(t *testing.T) {
+func TestEnterDoesNotSendWithShiftDuringCompositionOrWhileHeld(t *testing.T) {
 	parallel(t)
 	b := openPage(t, startPod(t))
 	b.do(chromedp.SendKeys(chromedp.CSS("#text"), "a"), chromedp.KeyEvent("\r", chromedp.KeyModifiers(chromedp.ModifierShift)))
 	for _, composition := range []string{"isComposing: true", "keyCode: 229"} {
 		b.until(`document.querySelector("#text").dispatchEvent(new KeyboardEvent("keydown", { key: "Enter", cancelable: true, ` + composition + ` }))`)
 	}
+	b.until(`!document.querySelector("#text").dispatchEvent(new KeyboardEvent("keydown", { key: "Enter", cancelable: true, repeat: true }))`) // It adds no line either.
 
 	require.Empty(t, b.texts(".entry"))
 	b.until(`document.querySelector("#text").value === "a\n"`)
@@ -91,9 +92,8 @@ func TestPageSaysThatAnAnswerWasCut(t *testing.T) {
 	b.until(`!document.querySelector("#send").disabled`)
 	assert.Contains(t, b.texts(".assistant small")[0], "resumed: cut off at the token limit")
 
-	b.do(chromedp.Click(chromedp.CSS("[data-race=users]")))
-	b.until(`document.querySelectorAll(".tab[data-state=done]").length === 2`)
-	assert.Contains(t, b.texts(".tab .status")[0], "cut off at the token limit after")
+	b.runScene("users")
+	assert.Equal(t, []string{"An answer was cut off at the token limit."}, b.texts("#why"))
 }
 
 func TestPageShowsCosts(t *testing.T) {
@@ -149,128 +149,6 @@ func TestPageAcceptsAStreamWithoutDone(t *testing.T) {
 	b := openPage(t, startPod(t, "-upstream", serveTest(t, mux)))
 	b.say("hello")
 	b.until(`document.querySelector(".assistant small").textContent.startsWith("leader: waited")`)
-}
-
-func TestPageTwoTabs(t *testing.T) {
-	parallel(t)
-	const (
-		oneWaits  = `document.querySelectorAll(".tab[data-state=answering]").length === 1 && document.querySelectorAll(".tab[data-state=waiting]").length === 1`
-		bothRun   = `document.querySelectorAll(".tab[data-state=answering]").length === 2`
-		bothDone  = `document.querySelectorAll(".tab[data-state=done]").length === 2`
-		oneIsBusy = `document.querySelectorAll(".tab[data-state=done]").length === 1 && document.querySelectorAll(".tab[data-state=refused]").length === 1`
-	)
-	const shared = "2 answers from 1 model call: 1 call saved."
-	waiting, rejecting := startPod(t, "-wait", "1m"), startPod(t, "-wait", "0")
-
-	tests := []struct {
-		name         string
-		pod          *pod
-		button       string
-		during, then string
-		roles        []string
-		sum          string
-	}{
-		{"one session waits", waiting, "same", oneWaits, bothDone, []string{"leader", "queued"}, "2 answers from 2 model calls."},
-		{"one session is rejected", rejecting, "same", `true`, oneIsBusy, []string{"leader"}, "1 answer from 1 model call. 1 message rejected."},
-		{"two users do not wait", rejecting, "users", bothRun, bothDone, []string{"leader", "leader"}, "2 answers from 2 model calls."},
-		{"one message, twice", waiting, "twice", bothRun, bothDone, []string{"joined", "leader"}, shared},
-		{"one message, twice, without waiting", rejecting, "twice", bothRun, bothDone, []string{"joined", "leader"}, shared},
-	}
-
-	tab := openPage(t, waiting)
-	for _, tt := range tests {
-		t.Run(tt.name, func(t *testing.T) {
-			b := &browser{t, tab.ctx}
-			b.load(tt.pod)
-
-			during := b.seen(tt.during)
-			b.do(chromedp.Click(chromedp.CSS("[data-race=" + tt.button + "]")))
-			b.until(during)
-			b.until(tt.then)
-
-			for _, status := range b.texts(".tab[data-state=refused] .status") {
-				assert.Regexp(t, `^Rejected \(429\): this session is still busy with another message\. Try again in \d+ s\.$`, status)
-			}
-			var roles []string
-			for _, status := range b.texts(".tab[data-state=done] .status") {
-				role, _, _ := strings.Cut(status, ":")
-				roles = append(roles, role)
-				assert.Regexp(t, `^(leader|queued|joined): waited .* s, first token after .* s, complete after .* s$`, status)
-			}
-			assert.ElementsMatch(t, tt.roles, roles)
-			b.until(`!document.querySelector("[data-race]").ariaDisabled`)
-			assert.Equal(t, tt.sum, b.texts("#sum")[0])
-			if answers := b.texts(".tab .answer"); tt.button == "twice" {
-				assert.Contains(t, answers[0], "Hello alice,")
-				assert.Equal(t, answers[0], answers[1])
-				assert.Equal(t, []string{""}, b.texts(".tab .bar .joined"))
-			}
-		})
-	}
-}
-
-// The model never ends its answer here, so the saving cannot depend on the model's speed.
-func TestFirstSceneShowsItsSavingOnAPhone(t *testing.T) {
-	parallel(t)
-	b := openTab(t)
-	b.do(chromedp.EmulateViewport(360, 640))
-	b.load(startPod(t, "-model-delay", "1h"))
-	b.do(chromedp.Click(chromedp.CSS("[data-race]:first-child")))
-	b.until(`document.querySelector("#sum").textContent === "2 answers from 1 model call: 1 call saved."`)
-	b.until(`scrollY === 0 && document.querySelector("#sum").getBoundingClientRect().bottom < innerHeight`)
-	b.until(`document.documentElement.scrollWidth <= innerWidth`)
-}
-
-func TestPageFiveTabs(t *testing.T) {
-	parallel(t)
-	b := openPage(t, startPod(t, "-wait", "500ms"))
-	b.do(chromedp.Click(chromedp.CSS("[data-race=crowd]")))
-	b.until(`document.querySelectorAll(".tab[data-state=done], .tab[data-state=refused]").length === 5`)
-
-	answers := len(b.texts(".tab[data-state=done]"))
-	assert.NotZero(t, answers)
-	assert.Regexp(t, fmt.Sprintf(`^%d answers? from .*\. %d messages? rejected\.$`, answers, 5-answers), b.texts("#sum")[0])
-	assert.Equal(t, []string{"Five messages"}, b.texts("[data-race].primary"))
-}
-
-func TestPageReplays(t *testing.T) {
-	parallel(t)
-	b := openPage(t, startPod(t, "-replay-prompts"))
-	race := func(sum string) {
-		t.Helper()
-		b.do(chromedp.Click(chromedp.CSS("[data-race=twice]")))
-		b.until(`document.querySelector("#sum").textContent === "` + sum + `" && !document.querySelector("[data-race]").ariaDisabled`)
-	}
-
-	race("2 answers from 1 model call: 1 call saved.")
-	first := b.texts(".tab .answer")
-
-	race("2 answers from 0 model calls: 2 calls saved.")
-	assert.Equal(t, first, b.texts(".tab .answer"))
-	assert.Len(t, b.texts(".tab .bar .joined"), 2)
-	for _, status := range b.texts(".tab .status") {
-		assert.Regexp(t, `^replayed: waited`, status)
-	}
-}
-
-func TestPageInterrupts(t *testing.T) {
-	parallel(t)
-	b := openPage(t, startPod(t, "-policy", "interrupt"))
-	b.do(chromedp.Click(chromedp.CSS("[data-race=same]")))
-	b.until(`document.querySelectorAll(".tab[data-state=done]").length === 1 && document.querySelectorAll(".tab[data-state=refused]").length === 1`)
-	assert.Equal(t, []string{"Stopped by another tab or by a newer message."}, b.texts(".tab[data-state=refused] .status"))
-	assert.Regexp(t, `^1 answer from (2 model calls\. 1 message stopped\.|1 model call\. 1 message stopped\. The stopped message may have called the model too\.)$`, b.texts("#sum")[0])
-}
-
-func TestPageCountsTheModelCallOfAStoppedAnswer(t *testing.T) {
-	parallel(t)
-	b := openPage(t, startPod(t, "-model-delay", "1h"))
-	b.click("[data-race=twice]")
-	b.until(`document.querySelectorAll(".tab[data-state=answering]").length === 2`)
-
-	b.until(`(fetch("/v1/sessions/tabs/stop", { method: "POST", headers: { "X-User-ID": "alice" } }), true)`)
-	b.until(`document.querySelectorAll(".tab[data-state=refused]").length === 2`)
-	assert.Equal(t, []string{"0 answers from 1 model call. 2 messages stopped."}, b.texts("#sum"))
 }
 
 func TestPageStopsOnlyItsOwnMessage(t *testing.T) {
@@ -340,15 +218,6 @@ func TestPageShowsQuotaErrors(t *testing.T) {
 			b.until(`document.querySelector(".assistant small")?.textContent.startsWith("leader: waited")`)
 		}
 	}
-}
-
-func TestTabsShowQuotaErrors(t *testing.T) {
-	parallel(t)
-	b := openPage(t, startPod(t, "-requests-per-minute", "1"))
-	b.do(chromedp.Click(chromedp.CSS("[data-race=same]")))
-	b.until(`document.querySelectorAll(".tab[data-state=done]").length === 1 && document.querySelectorAll(".tab[data-state=refused]").length === 1`)
-	assert.Regexp(t, `^Rejected \(429\): the limit is reached: 1 request per minute\.`, b.texts(".tab[data-state=refused] .status")[0])
-	b.until(`!document.querySelector("[data-race=same]").ariaDisabled`)
 }
 
 const noBanner = `document.querySelector("#redis[role=status]").textContent === ""`

@@ -10,26 +10,27 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
 
-// These tests follow the page's suggestions for real tabs.
+// These tests open the page in two real tabs.
 
-func TestFirstButtonInTwoTabsCallsTheModelOnce(t *testing.T) {
+func TestDoubleClickInTwoTabsCallsTheModelOnce(t *testing.T) {
 	parallel(t)
 	s := startService(t)
 	first, second := openPage(t, s.pod), openPage(t, s.pod)
-	assert.Contains(t, first.texts("main")[0], "Press “One message, twice” in both tabs")
 
 	first.click("[data-race=twice]")
 	tokens := receive(t, s.runs)
-	first.until(`document.querySelector("#sum").textContent === "2 answers from 1 model call: 1 call saved."`)
+	first.until(lanesAre(guarded, "[data-state=answering]", 2))
+	assert.Equal(t, "1 model call, 0 answers overlap, 0 got 429", first.figures(guarded))
 
 	s.switchPod()
 	second.click("[data-race=twice]")
-	second.until(`document.querySelector("#sum").textContent === "2 answers from 0 model calls: 2 calls saved."`)
+	second.until(lanesAre(guarded, "[data-state=answering]", 2))
+	assert.Equal(t, "0 model calls, 0 answers overlap, 0 got 429", second.figures(guarded))
 
 	tokens <- "Hi"
 	close(tokens)
-	second.until(`document.querySelectorAll(".tab[data-state=done]").length === 2`)
-	assert.Equal(t, []string{"Hi", "Hi"}, second.texts(".tab .answer"))
+	second.until(sceneIsDone)
+	assert.Equal(t, []string{"Hi", "Hi"}, second.answers(guarded))
 	assert.Empty(t, s.runs, "the model ran again")
 }
 
