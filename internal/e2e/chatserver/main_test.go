@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -59,6 +60,25 @@ func (p *pod) killAndKeepPort(t *testing.T) {
 	srv := &http.Server{Handler: http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })}
 	go func() { _ = srv.Serve(l) }()
 	t.Cleanup(func() { _ = srv.Close() })
+}
+
+// metric returns the value of a metric for the guarded route, or 0 before that route's first request.
+func (p *pod) metric(t *testing.T, name string) int {
+	t.Helper()
+	resp, err := http.Get(p.url + "/metrics")
+	require.NoError(t, err)
+	defer resp.Body.Close()
+	text, err := io.ReadAll(resp.Body)
+	require.NoError(t, err)
+
+	_, rest, found := strings.Cut(string(text), name+`{route="/v1/chat/completions"} `)
+	if !found {
+		return 0
+	}
+	value, _, _ := strings.Cut(rest, "\n")
+	n, err := strconv.Atoi(value)
+	require.NoError(t, err)
+	return n
 }
 
 func serveTest(t *testing.T, h http.Handler) (url string) {

@@ -91,6 +91,13 @@ func (s *sdk) remainingTokens(t *testing.T) int64 {
 	return n
 }
 
+// awaitSettlement waits until the pod has charged its requests. A client can have its whole
+// response before the charge, but the guard releases the lock only after the charge.
+func (p *pod) awaitSettlement(t *testing.T) {
+	t.Helper()
+	require.Eventually(t, func() bool { return p.metric(t, "reqlock_held") == 0 }, 20*time.Second, time.Millisecond)
+}
+
 func TestSDKReadsAnswersUsageAndErrors(t *testing.T) {
 	t.Parallel()
 	direct := startPod(t, "-model-delay", "0", "-tokens-per-month", "1000000")
@@ -113,6 +120,8 @@ func TestSDKReadsAnswersUsageAndErrors(t *testing.T) {
 				assert.Contains(t, answer.Choices[0].Message.Content, "Hello alice, you said: “good morning”.")
 				assert.Equal(t, "stop", answer.Choices[0].FinishReason)
 
+				p.awaitSettlement(t)
+				direct.awaitSettlement(t) // A relayed request is also charged there.
 				charged := before - client.remainingTokens(t)
 				assert.Positive(t, charged)
 				if tt.usage {

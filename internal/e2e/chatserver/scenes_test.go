@@ -2,9 +2,7 @@ package chatserver
 
 import (
 	"fmt"
-	"io"
 	"net/http"
-	"regexp"
 	"strconv"
 	"strings"
 	"testing"
@@ -86,26 +84,12 @@ func (b *browser) holdSecondRequest() (send func()) {
 	return func() { b.until(`window.sendSecond !== undefined && (sendSecond(), true)`) }
 }
 
-var leasesMetric = regexp.MustCompile(`(?m)^reqlock_hold_seconds_count\{.*\} (\d+)$`)
-
 // modelCalls waits until the pod has ended n requests of each side, and returns how often each route has run
 // the built-in model. It counts the leases of the guarded route, and the log lines of the other route.
 func (p *pod) modelCalls(t *testing.T, n int) (withGuard, withoutGuard int) {
 	t.Helper()
 	require.Eventually(t, func() bool { return strings.Count(p.Output(), "method=POST") == 2*n }, 20*time.Second, 10*time.Millisecond)
-	withoutGuard = strings.Count(p.Output(), "path=/page/unguarded status=200")
-
-	resp, err := http.Get(p.url + "/metrics")
-	require.NoError(t, err)
-	defer resp.Body.Close()
-	metrics, err := io.ReadAll(resp.Body)
-	require.NoError(t, err)
-
-	if match := leasesMetric.FindSubmatch(metrics); match != nil {
-		withGuard, err = strconv.Atoi(string(match[1]))
-		require.NoError(t, err)
-	}
-	return withGuard, withoutGuard
+	return p.metric(t, "reqlock_hold_seconds_count"), strings.Count(p.Output(), "path=/page/unguarded status=200")
 }
 
 // assertModelCalls compares the first figure of each side with the pod's own count.
