@@ -306,6 +306,16 @@ func TestAnotherSceneEndsTheRunningOne(t *testing.T) {
 	b.until(`lane.isConnected`)
 }
 
+func TestChatIsAnsweredDuringTheFlood(t *testing.T) {
+	parallel(t)
+	b := openPage(t, startPod(t, "-model-delay", "1h", "-wait", "1h"))
+	b.click("[data-race=crowd]")
+	b.until(lanesAre(unguarded, "[data-state=answering]", 3) + " && " + lanesAre(guarded, ".counting", 2))
+
+	b.say("hello")
+	b.until(statusIs + `"leader: answering…"`)
+}
+
 // The model never ends its answers here, so the figures cannot depend on the model's speed.
 func TestFirstSceneShowsBothSidesOnAPhone(t *testing.T) {
 	parallel(t)
