@@ -13,8 +13,8 @@ import (
 )
 
 // These tests show the first rows of the README's table, with each lock's default options.
-// TestHazardOutageLooksLikeAHeldKey shows redsync's error in an outage. BenchmarkBurst and
-// BenchmarkOverhead measure the other rows.
+// TestHazardOutageLooksLikeAHeldKey shows redsync's error in an outage. BenchmarkBurst,
+// BenchmarkOverhead and BenchmarkRedisCPU measure the other rows.
 
 func TestHandlerOutlastsTheTTL(t *testing.T) {
 	t.Parallel()
