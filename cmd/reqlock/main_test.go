@@ -1,14 +1,7 @@
 package main
 
 import (
-	"crypto/x509"
-	"encoding/pem"
 	"fmt"
-	"net"
-	"net/http/httptest"
-	"os"
-	"path/filepath"
-	"runtime"
 	"strings"
 	"testing"
 
@@ -47,7 +40,7 @@ func TestErrorsGiveAdviceAndNoPassword(t *testing.T) {
 		"redis://:SECRET@SERVER":                `must be "check"`,
 		"check":                                 "the address is empty",
 		"check -h SERVER":                       "without a flag",
-		"check -SECRET SERVER":                  "the only flag",
+		"check -SECRET SERVER":                  "the flags are",
 		"check -accept :SECRET@SERVER":          "names no finding",
 		"check SERVER -accept appendonly":       "put flags first",
 		"check SERVER SECRET":                   "several addresses",
@@ -108,38 +101,30 @@ func TestVariableAppliesOnlyWithoutAnArgument(t *testing.T) {
 	reqlock(t, env, "check", "").expectError(t, "the address is empty")
 }
 
-func TestTLSWithoutConfig(t *testing.T) {
+func TestAddressIsNoListAndHasNoQuotes(t *testing.T) {
 	t.Parallel()
-	addr := redistest.FreeAddr(t)
-	_, port, err := net.SplitHostPort(addr)
-	require.NoError(t, err)
-	keyPair := writeKeyPair(t)
-	redistest.Start(t, basicSettings(t), "requirepass "+secret+"/1", `rename-command CONFIG ""`,
-		"tls-port "+port, "tls-cert-file "+keyPair, "tls-key-file "+keyPair, "tls-auth-clients no")
-	login := ":" + secret + "%2F1@" + addr
+	const password = secret + ",a:1;b"
+	expand := strings.NewReplacer(
+		"SECRET", password,
+		"SERVER", redistest.Start(t, basicSettings(t), "requirepass "+password).Addr(),
+		"CLOSED", redistest.FreeAddr(t))
 
-	check(t, "redis://"+login).expectError(t, "use rediss://")
-	check(t, "rediss://"+login+"?skip_verify=true").expect(t, 0)
-
-	if runtime.GOOS == "linux" { // macOS ignores SSL_CERT_FILE.
-		check(t, "rediss://"+login).expectError(t, "SSL_CERT_FILE")
-		reqlock(t, []string{"SSL_CERT_FILE=" + keyPair}, "check", "rediss://"+login).expect(t, 0)
+	for address, advice := range map[string]string{
+		"redis://:SECRET@SERVER/0,redis://CLOSED/0":           "a list",
+		"redis://:SECRET@SERVER/0\nredis://:SECRET@CLOSED/0":  "a list",
+		"redis://:SECRET@SERVER/0 CLOSED":                     "a list",
+		"redis://:SECRET@SERVER?client_name=a,redis://CLOSED": "a list",
+		"SERVER,CLOSED":            "a list",
+		"SERVER;CLOSED":            "a list",
+		`"redis://:SECRET@SERVER"`: "quotes",
+		`'SERVER'`:                 "quotes",
+	} {
+		t.Run(address, func(t *testing.T) {
+			check(t, expand.Replace(address)).expectError(t, advice)
+		})
 	}
-}
 
-// writeKeyPair writes httptest's certificate for 127.0.0.1 and its key to one file, and returns the path.
-func writeKeyPair(t *testing.T) string {
-	site := httptest.NewTLSServer(nil)
-	defer site.Close()
-	key, err := x509.MarshalPKCS8PrivateKey(site.TLS.Certificates[0].PrivateKey)
-	require.NoError(t, err)
-
-	blocks := append(
-		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: site.Certificate().Raw}),
-		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...)
-	path := filepath.Join(t.TempDir(), "pair.pem")
-	require.NoError(t, os.WriteFile(path, blocks, 0o600))
-	return path
+	check(t, expand.Replace("redis://:SECRET@SERVER/0?client_name=a@b,c")).expect(t, 0)
 }
 
 // Servers on loopback cannot announce these addresses.

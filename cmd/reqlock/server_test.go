@@ -2,11 +2,14 @@ package main
 
 import (
 	"maps"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
@@ -58,6 +61,9 @@ func TestFieldsOfInfo(t *testing.T) {
 		"aof_rewrite_scheduled:1":                    {1, []string{"FAIL appendonly"}},
 		"aof_last_bgrewrite_status:err":              {1, []string{"FAIL appendonly"}},
 		"aof_rewrite_in_progress:1 aof_base_size:99": {0, []string{"warn appendonly"}},
+		"role:active-replica":                        {1, []string{"FAIL replicaof"}},
+		"role:replica":                               {1, []string{"unknown min-replicas-to-write", "FAIL replicaof"}},
+		"role:arbiter":                               {0, []string{"unknown replicaof"}},
 		"cluster_enabled:1":                          {2, nil},
 	} {
 		t.Run(fields, func(t *testing.T) {
@@ -91,6 +97,48 @@ func TestFirstAppendOnlyFileIsIncomplete(t *testing.T) {
 
 	r := check(t, s.Addr()).expect(t, 1, "FAIL appendonly")
 	assert.Contains(t, r.output, "Check again")
+}
+
+func TestFullDisk(t *testing.T) {
+	t.Parallel()
+	if _, err := os.Stat("/dev/full"); err != nil {
+		t.Skip("this system has no /dev/full")
+	}
+	dir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(dir, "appendonlydir"), 0o700))
+	require.NoError(t, os.Symlink("/dev/full", filepath.Join(dir, "appendonlydir", "appendonly.aof.1.incr.aof")))
+	require.NoError(t, os.Symlink("/dev/full", filepath.Join(dir, "appendonly.aof"))) // before Redis 7
+	s := redistest.Start(t, basicSettings(t), "dir "+dir)
+
+	do(t, "SET record 1", s)
+	r := check(t, s.Addr()).expect(t, 1, "FAIL appendonly")
+	assert.Contains(t, r.output, "cannot write")
+}
+
+func TestFailedSnapshotFailsOnlyIfItStopsWrites(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	s := redistest.Start(t, basicSettings(t), "dir "+dir, "save 3600 1")
+	require.NoError(t, os.Mkdir(filepath.Join(dir, "dump.rdb"), 0o700)) // Redis cannot replace a directory.
+
+	do(t, "BGSAVE", s)
+	await(t, s.Addr(), 1, "FAIL master")
+
+	do(t, "CONFIG SET stop-writes-on-bgsave-error no", s)
+	check(t, s.Addr()).expect(t, 0)
+}
+
+func TestVerdictCountsWarningsAndUnknowns(t *testing.T) {
+	t.Parallel()
+	s := redistest.Start(t, basicSettings(t))
+	assert.Contains(t, check(t, s.Addr()).output, "\nThe check passed.\n")
+
+	do(t, "CONFIG SET maxmemory-policy allkeys-lru", s)
+	do(t, "ACL SETUSER default -info", s)
+	assert.Contains(t, check(t, s.Addr()).output, "\nThe check passed, but found 1 warning on 1 server and 2 unknowns on 1 server.\n")
+
+	do(t, "CONFIG SET maxmemory 1gb", s)
+	assert.Contains(t, check(t, s.Addr()).output, "\nThe check failed: maxmemory-policy. It found 2 unknowns on 1 server.\n")
 }
 
 func TestReplicaOfAPlainMaster(t *testing.T) {

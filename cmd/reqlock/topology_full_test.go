@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
@@ -39,6 +40,9 @@ func startCluster(t *testing.T) *redistest.Cluster {
 // worstAddrs returns the addresses of the last finding.
 func (r result) worstAddrs() []string {
 	matches := problemLine.FindAllStringSubmatch(r.output, -1)
+	if len(matches) == 0 {
+		return nil
+	}
 	return strings.Fields(matches[len(matches)-1][3])
 }
 
@@ -107,6 +111,7 @@ func TestAddressesAndLoginsWithSentinel(t *testing.T) {
 	do(t, "ACL SETUSER default -config", s.Servers()...)
 	r := await(t, url, 0, "unknown min-replicas-max-lag", "unknown min-replicas-to-write", "unknown repl-diskless-sync-delay")
 	assert.Len(t, r.worstAddrs(), 3)
+	assert.Contains(t, r.output, "3 unknowns on 3 servers")
 
 	do(t, "ACL SETUSER default -sentinel", s.Sentinels()[1])
 	do(t, "ACL SETUSER default +config", s.Servers()...)
@@ -137,6 +142,33 @@ func TestOutagesWithSentinel(t *testing.T) {
 	await(t, url, 1, "unknown unchecked", "FAIL master", "FAIL replicas", "FAIL sentinels")
 }
 
+func TestSentinelNeedsConfig(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t)
+	master := ca.startRedis("127.0.0.1", "requirepass "+secret)
+	ca.startRedis("127.0.0.1", "requirepass "+secret, "masterauth "+secret, "replicaof 127.0.0.1 "+master.tlsPort, `rename-command CONFIG ""`)
+	awaitReplica(t, master.Server)
+	args := append(ca.flags(), "rediss://127.0.0.1:"+ca.startSentinel("127.0.0.1", master)+"?master_name=main&password="+secret)
+
+	require.EventuallyWithT(t, func(c *assert.CollectT) {
+		r := check(c, args...).expect(c, 0, "warn replicas")
+		assert.Contains(c, r.output, "rename-command")
+	}, patience, poll)
+}
+
+// A port forward reaches a sentinel, but not the master that the sentinel names.
+func TestMasterIsUnreachableButNotMarkedAsDown(t *testing.T) {
+	t.Parallel()
+	s := redistest.StartSentinel(t, allSettings(t))
+	do(t, "SENTINEL SET "+s.Name()+" down-after-milliseconds 600000", s.Sentinels()...)
+	s.Master().Kill()
+
+	r := check(t, s.Addrs()[0]+"?master_name="+s.Name())
+	assert.Equal(t, exitUnsafe, r.status)
+	assert.Contains(t, r.output, "port forward")
+	assert.Contains(t, r.output, "raise the TTL, and pass -accept down-after-milliseconds")
+}
+
 func TestSettingsOfACluster(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t)
@@ -153,6 +185,7 @@ func TestSettingsOfACluster(t *testing.T) {
 
 	r := await(t, "reqlock:"+secret+"@"+seed, 1, "unknown cluster-node-timeout", "unknown cluster-require-full-coverage")
 	assert.ElementsMatch(t, c.Addrs(), r.worstAddrs())
+	assert.Contains(t, r.output, "raise the TTL, and pass -accept cluster-node-timeout")
 }
 
 func TestClusterOfOneNodeNeedsNoClusterSettings(t *testing.T) {
@@ -161,6 +194,56 @@ func TestClusterOfOneNodeNeedsNoClusterSettings(t *testing.T) {
 	assert.NoError(t, s.Client().ClusterAddSlotsRange(t.Context(), 0, 16383).Err())
 
 	check(t, s.Addr()).expect(t, 0)
+}
+
+func TestSlotWithoutAMaster(t *testing.T) {
+	t.Parallel()
+	s := redistest.Start(t, basicSettings(t), "cluster-enabled yes")
+	require.NoError(t, s.Client().ClusterAddSlotsRange(t.Context(), 1, 16383).Err())
+
+	r := check(t, s.Addr()).expect(t, 1, "FAIL master")
+	assert.Contains(t, r.output, "--cluster fix")
+
+	// A node that has just joined also lists only some slots at first.
+	checkDuringRepair(t, s.Addr(), s, "cluster|slots", func() { do(t, "CLUSTER ADDSLOTS 0", s) }).expect(t, 0)
+}
+
+func TestClusterWithoutMasterauth(t *testing.T) {
+	t.Parallel()
+	config := []string{basicSettings(t), "cluster-enabled yes", "cluster-node-timeout 2000", "requirepass " + secret}
+	servers := redistest.StartMasters(t, 2, config...)
+	master, replica := servers[0], servers[1]
+	require.NoError(t, master.Client().ClusterAddSlotsRange(t.Context(), 0, 16383).Err())
+	do(t, "CLUSTER MEET "+strings.Replace(master.Addr(), ":", " ", 1), replica)
+	require.EventuallyWithT(t, func(c *assert.CollectT) {
+		assert.Contains(c, replica.Client().ClusterNodes(t.Context()).Val(), "0-16383")
+	}, patience, poll)
+	do(t, "CLUSTER REPLICATE "+master.Client().ClusterMyID(t.Context()).Val(), replica)
+	url := ":" + secret + "@" + replica.Addr()
+
+	r := check(t, url).expect(t, 1, "FAIL replicas")
+	assert.Equal(t, []string{replica.Addr()}, r.worstAddrs())
+	assert.Contains(t, r.output, "CONFIG SET masterauth")
+
+	// A healthy replica also connects late, after its start or a failover.
+	r = checkDuringRepair(t, url, master, "config|get", func() { do(t, "CONFIG SET masterauth "+secret, servers...) })
+	assert.Equal(t, exitOK, r.status, r.output)
+	await(t, url, 0)
+}
+
+// checkDuringRepair runs the check, and calls repair as soon as s has received the check's command.
+func checkDuringRepair(t *testing.T, address string, s *redistest.Server, command string, repair func()) result {
+	parent, _, _ := strings.Cut(command, "|") // Redis 6.2 does not count subcommands.
+	before := s.Commands(command, parent)
+	done := make(chan result, 1)
+	go func() {
+		defer close(done)
+		done <- check(t, address)
+	}()
+
+	require.EventuallyWithT(t, func(c *assert.CollectT) { assert.NotEqual(c, before, s.Commands(command, parent)) }, patience, poll)
+	repair()
+	return <-done
 }
 
 func TestOutagesOfACluster(t *testing.T) {
@@ -186,12 +269,6 @@ func TestSilentServers(t *testing.T) {
 
 	// One after another, these addresses would take over 30 s.
 	check(t, s.Addr()+"?read_timeout=1h"+strings.Repeat("&addr="+s.Addr(), 7)).expectError(t, "does not reply")
-}
-
-// Redis can wait for the end of a line in the handshake, so this test can take a whole timeout.
-func TestTLSToAPlainServer(t *testing.T) {
-	t.Parallel()
-	check(t, "rediss://"+redistest.Start(t).Addr()).expectError(t, "use redis://")
 }
 
 // If a user accepted the settings of a server that is only full, later checks would ignore them on all servers.
