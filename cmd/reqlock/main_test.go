@@ -127,6 +127,18 @@ func TestAddressIsNoListAndHasNoQuotes(t *testing.T) {
 	check(t, expand.Replace("redis://:SECRET@SERVER/0?client_name=a@b,c")).expect(t, 0)
 }
 
+func TestPasswordOptionCanContainAURL(t *testing.T) {
+	t.Parallel()
+	const url = "redis://sentinel:26379?master_name=main&password="
+
+	parsed, err := parseAddress(url + "a,redis://b")
+	require.NoError(t, err)
+	assert.Equal(t, "a,redis://b", parsed.serverLogin.password)
+
+	_, err = parseAddress(url + "a," + url + "a")
+	assert.ErrorContains(t, err, "a list")
+}
+
 // Servers on loopback cannot announce these addresses.
 func TestAddressOfAClusterNode(t *testing.T) {
 	for endpoint, want := range map[string]string{
