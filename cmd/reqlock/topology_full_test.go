@@ -3,9 +3,13 @@
 package main
 
 import (
+	"context"
 	"strings"
+	"sync"
 	"testing"
+	"time"
 
+	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -205,7 +209,28 @@ func TestSlotWithoutAMaster(t *testing.T) {
 	assert.Contains(t, r.output, "--cluster fix")
 
 	// A node that has just joined also lists only some slots at first.
-	checkDuringRepair(t, s.Addr(), s, "cluster|slots", func() { do(t, "CLUSTER ADDSLOTS 0", s) }).expect(t, 0)
+	seed := target{}.serverClient("tcp", s.Addr())
+	defer seed.Close()
+	seed.AddHook(afterSlotsHook{run: sync.OnceFunc(func() { do(t, "CLUSTER ADDSLOTS 0", s) })})
+	d, err := askCluster(t.Context(), target{}, seed)
+	require.NoError(t, err)
+	assert.Empty(t, d.seedLackingSlots)
+}
+
+// afterSlotsHook calls run after each reply to CLUSTER SLOTS, before the caller gets that reply.
+type afterSlotsHook struct {
+	refusalHook // for the other methods
+	run         func()
+}
+
+func (h afterSlotsHook) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
+	return func(ctx context.Context, cmd redis.Cmder) error {
+		err := next(ctx, cmd)
+		if cmd.FullName() == "cluster slots" {
+			h.run()
+		}
+		return err
+	}
 }
 
 func TestClusterWithoutMasterauth(t *testing.T) {
@@ -226,24 +251,17 @@ func TestClusterWithoutMasterauth(t *testing.T) {
 	assert.Contains(t, r.output, "CONFIG SET masterauth")
 
 	// A healthy replica also connects late, after its start or a failover.
-	r = checkDuringRepair(t, url, master, "config|get", func() { do(t, "CONFIG SET masterauth "+secret, servers...) })
-	assert.Equal(t, exitOK, r.status, r.output)
+	login := target{serverLogin: credentials{password: secret}}
+	firstLook := &shard{master: &server{addr: master.Addr()}, replicas: []*server{{addr: replica.Addr()}}}
+	for _, s := range firstLook.servers() {
+		s.visit(t.Context(), login)
+	}
+	do(t, "CONFIG SET masterauth "+secret, servers...)
 	await(t, url, 0)
-}
 
-// checkDuringRepair runs the check, and calls repair as soon as s has received the check's command.
-func checkDuringRepair(t *testing.T, address string, s *redistest.Server, command string, repair func()) result {
-	parent, _, _ := strings.Cut(command, "|") // Redis 6.2 does not count subcommands.
-	before := s.Commands(command, parent)
-	done := make(chan result, 1)
-	go func() {
-		defer close(done)
-		done <- check(t, address)
-	}()
-
-	require.EventuallyWithT(t, func(c *assert.CollectT) { assert.NotEqual(c, before, s.Commands(command, parent)) }, patience, poll)
-	repair()
-	return <-done
+	start := time.Now()
+	assert.False(t, firstLook.staysUnreplicated(t.Context(), login))
+	assert.GreaterOrEqual(t, time.Since(start), settleTime)
 }
 
 func TestOutagesOfACluster(t *testing.T) {
