@@ -233,35 +233,68 @@ func (h afterSlotsHook) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
 	}
 }
 
-func TestClusterWithoutMasterauth(t *testing.T) {
-	t.Parallel()
-	config := []string{basicSettings(t), "cluster-enabled yes", "cluster-node-timeout 2000", "requirepass " + secret}
-	servers := redistest.StartMasters(t, 2, config...)
-	master, replica := servers[0], servers[1]
+// startWithoutMasterauth starts a Cluster whose only replica cannot log in to its master. The URL is the replica's.
+func startWithoutMasterauth(t *testing.T) (master, replica *redistest.Server, url string) {
+	servers := redistest.StartMasters(t, 2, basicSettings(t), "cluster-enabled yes", "cluster-node-timeout 2000", "requirepass "+secret)
+	master, replica = servers[0], servers[1]
 	require.NoError(t, master.Client().ClusterAddSlotsRange(t.Context(), 0, 16383).Err())
-	do(t, "CLUSTER MEET "+strings.Replace(master.Addr(), ":", " ", 1), replica)
+	replicate(t, replica, master)
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
 		assert.Contains(c, replica.Client().ClusterNodes(t.Context()).Val(), "0-16383")
 	}, patience, poll)
-	do(t, "CLUSTER REPLICATE "+master.Client().ClusterMyID(t.Context()).Val(), replica)
-	url := ":" + secret + "@" + replica.Addr()
+	return master, replica, ":" + secret + "@" + replica.Addr()
+}
+
+// replicate introduces two nodes of a Cluster, and makes the first a replica of the second.
+func replicate(t *testing.T, replica, master *redistest.Server) {
+	do(t, "CLUSTER MEET "+strings.Replace(master.Addr(), ":", " ", 1), replica)
+	id := master.Client().ClusterMyID(t.Context()).Val()
+	require.EventuallyWithT(t, func(c *assert.CollectT) {
+		assert.Contains(c, replica.Client().ClusterNodes(t.Context()).Val(), id)
+	}, patience, poll)
+	do(t, "CLUSTER REPLICATE "+id, replica)
+}
+
+// lookOnce reads a Cluster's only shard, and omits the second look.
+func lookOnce(t *testing.T, url string) (*shard, target) {
+	seed, err := parseAddress(url)
+	require.NoError(t, err)
+	d, err := askSeeds(seed)
+	require.NoError(t, err)
+	require.Len(t, d.shards, 1)
+
+	for _, s := range d.shards[0].servers() {
+		s.visit(t.Context(), seed)
+	}
+	return d.shards[0], seed
+}
+
+func TestClusterWithoutMasterauth(t *testing.T) {
+	t.Parallel()
+	master, replica, url := startWithoutMasterauth(t)
 
 	r := check(t, url).expect(t, 1, "FAIL replicas")
 	assert.Equal(t, []string{replica.Addr()}, r.worstAddrs())
 	assert.Contains(t, r.output, "CONFIG SET masterauth")
 
 	// A healthy replica also connects late, after its start or a failover.
-	login := target{serverLogin: credentials{password: secret}}
-	firstLook := &shard{master: &server{addr: master.Addr()}, replicas: []*server{{addr: replica.Addr()}}}
-	for _, s := range firstLook.servers() {
-		s.visit(t.Context(), login)
-	}
-	do(t, "CONFIG SET masterauth "+secret, servers...)
+	sh, seed := lookOnce(t, url)
+	do(t, "CONFIG SET masterauth "+secret, master, replica)
 	await(t, url, 0)
 
 	start := time.Now()
-	assert.False(t, firstLook.staysUnreplicated(t.Context(), login))
+	assert.False(t, sh.staysUnreplicated(t.Context(), seed))
 	assert.GreaterOrEqual(t, time.Since(start), settleTime)
+}
+
+// The seed can still list a replica under its previous master.
+func TestReplicaThatHasMovedIsNoFailure(t *testing.T) {
+	t.Parallel()
+	_, replica, url := startWithoutMasterauth(t)
+	sh, seed := lookOnce(t, url)
+
+	replicate(t, replica, redistest.Start(t, "cluster-enabled yes"))
+	assert.False(t, sh.staysUnreplicated(t.Context(), seed))
 }
 
 func TestOutagesOfACluster(t *testing.T) {
