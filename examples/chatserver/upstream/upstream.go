@@ -39,6 +39,13 @@ func New(base *url.URL, apiKey string) *Relay {
 	t.ResponseHeaderTimeout = headerTimeout
 	t.MaxIdleConnsPerHost = t.MaxIdleConns
 	t.DisableCompression = true // Compression would delay the tokens of a stream.
+
+	// Pings close a dead HTTP/2 connection after a minute. Otherwise all later calls would use it, and fail too.
+	// Some servers close a connection at the fourth ping since they last sent data. The pings are therefore
+	// rare, and an idle connection closes before its first, so that a model can be silent for two minutes.
+	t.HTTP2 = &http.HTTP2Config{SendPingTimeout: 45 * time.Second, PingTimeout: 15 * time.Second}
+	t.IdleConnTimeout = 40 * time.Second
+
 	return &Relay{base: base, apiKey: apiKey, client: &http.Client{
 		Transport: t,
 		// The API key is only for this host.

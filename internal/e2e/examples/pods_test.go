@@ -72,6 +72,11 @@ func (p pod) accepts() bool {
 // send sends a request to a route such as "GET /path". header lists names and values.
 func (p pod) send(t *testing.T, user, route, body string, header ...string) *http.Response {
 	t.Helper()
+	return p.sendWithin(t, time.Minute, user, route, body, header...)
+}
+
+func (p pod) sendWithin(t *testing.T, limit time.Duration, user, route, body string, header ...string) *http.Response {
+	t.Helper()
 	method, path, _ := strings.Cut(route, " ")
 	r, err := http.NewRequestWithContext(t.Context(), method, "http://"+p.addr+path, strings.NewReader(body))
 	require.NoError(t, err)
@@ -80,7 +85,7 @@ func (p pod) send(t *testing.T, user, route, body string, header ...string) *htt
 		r.Header.Set(header[i], header[i+1])
 	}
 
-	resp, err := (&http.Client{Timeout: time.Minute}).Do(r)
+	resp, err := (&http.Client{Timeout: limit}).Do(r)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = resp.Body.Close() })
 	return resp

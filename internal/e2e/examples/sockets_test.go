@@ -24,12 +24,20 @@ import (
 
 const socketsGuide = "guides/sockets.md"
 
+type socketReply struct{ Kind, Text string }
+
 // askOverSocket returns the last reply to a question.
-func askOverSocket(t *testing.T, addr, text string) (last struct{ Kind, Text string }) {
+func askOverSocket(t *testing.T, addr, text string) socketReply {
+	t.Helper()
+	return askOverSocketWithin(t, time.Minute, addr, text)
+}
+
+func askOverSocketWithin(t *testing.T, limit time.Duration, addr, text string) (last socketReply) {
 	t.Helper()
 	conn, _, err := new(websocket.Dialer).Dial("ws://"+addr+"/socket", http.Header{"Cookie": {"token=ann-token"}})
 	require.NoError(t, err)
 	defer conn.Close()
+	require.NoError(t, conn.SetReadDeadline(time.Now().Add(limit)))
 
 	require.NoError(t, conn.WriteJSON(map[string]string{"chat": "1", "id": "1", "text": text}))
 	for last.Kind == "" || last.Kind == "text" {
