@@ -1,10 +1,13 @@
 package examples_test
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"testing"
 
+	"github.com/chromedp/cdproto/cdp"
+	"github.com/chromedp/cdproto/input"
 	"github.com/chromedp/chromedp"
 	"github.com/stretchr/testify/assert"
 )
@@ -21,17 +24,50 @@ func (b tab) typeOn(text string) {
 	b.run(fmt.Sprintf(`document.querySelector("#text").focus(); document.execCommand("insertText", false, %q)`, text))
 }
 
+// pressEnterWithoutSending checks that the page ignores Shift+Enter, and the Enter that confirms a word
+// of an input method. Safari marks the latter only with the code 229.
+func (b tab) pressEnterWithoutSending() {
+	b.t.Helper()
+	for _, modifier := range []string{"shiftKey: true", "isComposing: true", "keyCode: 229"} {
+		b.run(`window.ignored = document.querySelector("#text").dispatchEvent(
+			new KeyboardEvent("keydown", { key: "Enter", bubbles: true, cancelable: true, ` + modifier + ` }))`)
+		b.until(`ignored && ` + ready)
+	}
+}
+
+// holdEnter sends the repeats of a held Enter key to the field, without the first press.
+func (b tab) holdEnter() {
+	b.t.Helper()
+	b.run(`document.querySelector("#text").focus()`)
+
+	// chromedp.KeyEvent sends the text as a separate event, which a page cannot cancel.
+	repeat := input.DispatchKeyEventParams{Type: "keyDown", Key: "Enter", Text: "\r", AutoRepeat: new(true)}
+	for range 20 {
+		b.do(chromedp.Func(func(ctx context.Context, target *chromedp.Target) error {
+			_, err := cdp.Call(ctx, target, input.DispatchKeyEvent, repeat)
+			return err
+		}))
+	}
+}
+
 func TestChatPagesReactToTheUser(t *testing.T) {
 	onBothPages(t, map[string]scenario{
+		"a held Enter does not repeat a quick failure": func(t *testing.T, s *site, b tab) {
+			sendToFailingModel(s, b)
+			b.until(ready)
+			b.holdEnter()
+			b.hasText("#text", "hi")
+			assert.EqualValues(t, 1, s.posts.Load())
+
+			b.do(chromedp.KeyEvent("\r"))
+			s.nextCall().finish("one")
+			b.endsWith("hi", "one")
+		},
 		"pasted code, Enter and a long text": func(t *testing.T, s *site, b tab) {
 			const code = "  def f():\n\n\treturn '你好'\n"
 			b.until(ready)
 			b.enter(code)
-			for _, modifier := range []string{"shiftKey: true", "isComposing: true", "keyCode: 229"} {
-				b.run(`window.ignored = document.querySelector("#text").dispatchEvent(
-					new KeyboardEvent("keydown", { key: "Enter", bubbles: true, cancelable: true, ` + modifier + ` }))`)
-				b.until(`ignored && ` + ready)
-			}
+			b.pressEnterWithoutSending()
 
 			b.do(chromedp.KeyEvent("\r"))
 			call := s.nextCall()

@@ -177,9 +177,26 @@ func TestSocketPageDoesNotRepeatAQuickFailure(t *testing.T) {
 	b.run(`document.querySelector("#send").dispatchEvent(new MouseEvent("click", { detail: 2, cancelable: true }))`)
 	b.hasText("#text", "hi")
 
+	b.holdEnter()
+	b.hasText("#text", "hi")
+
 	b.doubleClick("#send")
 	s.nextCall().finish("one")
 	b.shows("hi", "one")
+}
+
+func TestSocketPageIgnoresTheEnterOfAnInputMethod(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+
+	b.until(ready)
+	b.enter("今日")
+	b.pressEnterWithoutSending()
+	b.typeOn("は")
+
+	b.do(chromedp.KeyEvent("\r"))
+	s.nextCall().finish("one")
+	b.shows("今日は", "one")
 }
 
 func TestSocketPageSurvivesADeployAndAnOutage(t *testing.T) {
