@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
 
 const noAnswer = "There is no answer. Please try again."
@@ -36,6 +37,28 @@ func TestRepeatedUpdateHasNoEffect(t *testing.T) {
 	a.shutDown()
 	b.shutDown()
 	assert.Equal(t, []string{"7 1:\n\n(Stopped.)", "7 2: slow milk", "7 3: slow milk"}, s.telegram.posts())
+}
+
+// Pub/Sub ignores databases, so this test also sends a Stop.
+func TestBotsWithTheirOwnDatabasesShareNoChat(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	first := s.startPod(buildService(t), "REDIS_ADDR=redis://"+s.redis.Addr()+"/1")
+	second := s.startPod(buildService(t), "REDIS_ADDR=redis://"+s.redis.Addr()+"/2")
+
+	first.deliver(1, 7, "tea?")
+	s.telegram.awaitPosts(1)
+	second.deliver(1, 7, "slow milk?")
+	s.model.awaitCall("slow milk?")
+	assert.Equal(t, []string{"slow milk?"}, s.model.lastPrompt())
+
+	first.deliver(2, 7, "slow tea?")
+	s.model.awaitCall("slow tea?")
+	first.deliver(3, 7, "/stop")
+	s.telegram.awaitPosts(2)
+	s.model.release()
+	second.shutDown()
+	assert.Contains(t, s.telegram.posts(), "7 2: slow milk")
 }
 
 func TestWebhookAnswersOnlyAUsersText(t *testing.T) {
@@ -104,6 +127,64 @@ func TestBotReportsEachFailureOnce(t *testing.T) {
 	assert.Contains(t, a.Output(), "/botTOKEN/sendMessage")
 }
 
+func TestBotPostsAgainAfterABadGateway(t *testing.T) {
+	s, a, _ := start(t)
+	s.telegram.failNextPosts(
+		func(w http.ResponseWriter, _ *http.Request) {
+			refuse(w, http.StatusTooManyRequests, "Too Many Requests: retry after 1", `,"parameters":{"retry_after":1}`)
+		},
+		proxyError(http.StatusBadGateway),
+		func(w http.ResponseWriter, _ *http.Request) { refuse(w, http.StatusBadGateway, "Bad Gateway", "") },
+	)
+
+	a.deliver(1, 7, "tea?")
+	a.shutDown()
+	assert.Equal(t, []string{"7 1: tea"}, s.telegram.posts())
+	assert.Len(t, s.model.calls(), 1)
+}
+
+func TestBotPostsAgainAfterARefusedConnection(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	network := redistest.NewProxy(t, strings.TrimPrefix(s.telegram.url, "http://"))
+	direct := s.startPod(buildService(t), "TELEGRAM_API_URL=http://"+network.Addr())
+	// net/http uses no proxy for a loopback address. The mock is also the proxy, so nothing resolves this name.
+	proxied := s.startPod(buildService(t), "TELEGRAM_API_URL=http://telegram.invalid", "HTTP_PROXY="+network.Addr())
+
+	network.Refuse(true)
+	direct.deliver(1, 7, "tea?")
+	s.model.awaitCall("tea?")
+	proxied.deliver(2, 8, "milk?")
+	s.model.awaitCall("milk?")
+	time.Sleep(6 * time.Second)
+	network.Refuse(false)
+
+	direct.shutDown()
+	proxied.shutDown()
+	assert.ElementsMatch(t, []string{"7 1: tea", "8 2: milk"}, s.telegram.posts())
+	assert.Len(t, s.model.calls(), 2)
+}
+
+func TestBotRepeatsNoPostThatMayHaveArrived(t *testing.T) {
+	s, a, _ := start(t)
+	failures := []http.HandlerFunc{
+		func(w http.ResponseWriter, _ *http.Request) {
+			refuse(w, http.StatusInternalServerError, "Internal Server Error", "")
+		},
+		proxyError(http.StatusGatewayTimeout),
+		func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, // cuts a reused connection
+		func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, // cuts a new connection
+	}
+	s.telegram.failNextPosts(failures...)
+
+	for i := range failures {
+		a.deliver(i, 7, "tea?")
+	}
+	a.shutDown()
+	assert.Equal(t, len(failures), s.telegram.countAttempts())
+	assert.Len(t, s.model.calls(), len(failures))
+}
+
 func TestBotFinishesItsAnswersAtShutdown(t *testing.T) {
 	s, a, _ := start(t)
 	a.deliver(1, 7, "slow?")
@@ -157,6 +238,48 @@ func TestBotKeepsTheOrderOfMessagesAcrossPods(t *testing.T) {
 	s.model.release()
 	s.telegram.awaitPosts(4)
 	assert.Equal(t, []string{"slow 1", "slow 2", "tea?", "milk?"}, s.model.calls())
+}
+
+// deliverBacklog lets six messages wait behind a slow answer, and returns all seven texts.
+func deliverBacklog(s *site, p *pod) (texts []string) {
+	texts = []string{"slow", "a", "b", "c", "d", "e", "f"}
+	for i, text := range texts {
+		p.deliver(i, 7, text)
+		s.model.awaitCall("slow")
+		time.Sleep(200 * time.Millisecond) // Messages that arrive together can run in any order.
+	}
+	s.awaitWaiters(1)
+	return texts
+}
+
+func TestBotKeepsTheOrderOfMessagesWhileRedisIsSilent(t *testing.T) {
+	s, a, _ := start(t)
+	texts := deliverBacklog(s, a)
+
+	a.link.Hold(true)
+	s.model.release()
+	a.WaitFor("chat lock:")
+	time.Sleep(3 * time.Second)
+	a.link.Hold(false)
+
+	s.telegram.awaitPosts(len(texts))
+	assert.Equal(t, texts, s.model.calls())
+}
+
+// An outage can also begin when a message already holds the chat's key.
+func TestBotKeepsTheOrderOfMessagesWhileTheHistoryIsUnavailable(t *testing.T) {
+	s, a, _ := start(t)
+	texts := deliverBacklog(s, a)
+
+	a.link.Delay(10 * time.Millisecond) // lets the outage end before all messages have tried
+	admin := s.redis.Client()
+	require.NoError(t, admin.Do(t.Context(), "acl", "setuser", "default", "-watch").Err())
+	s.model.release()
+	a.WaitFor("question not saved")
+	require.NoError(t, admin.Do(t.Context(), "acl", "setuser", "default", "+watch").Err())
+
+	s.telegram.awaitPosts(len(texts))
+	assert.Equal(t, texts, s.model.calls())
 }
 
 // 300 messages exceed the queue of one key.

@@ -29,9 +29,11 @@ type telegram struct {
 	updates *updateQueue
 
 	mu         sync.Mutex
-	posted     []string  // each like "7 text", with the chat's ID
-	floodUntil time.Time // the end of flood control
-	floodAfter int       // the number of posts after which flood control starts once; 0 for never
+	posted     []string           // each like "7 text", with the chat's ID
+	floodUntil time.Time          // the end of flood control
+	floodAfter int                // the number of posts after which flood control starts once; 0 for never
+	failures   []http.HandlerFunc // the responses to the next posts
+	attempts   int                // all calls of sendMessage
 }
 
 func startTelegram(t *testing.T) *telegram {
@@ -64,7 +66,12 @@ func (tg *telegram) sendMessage(w http.ResponseWriter, r *http.Request) {
 
 	tg.mu.Lock()
 	defer tg.mu.Unlock()
+	tg.attempts++
 	switch {
+	case len(tg.failures) > 0:
+		fail := tg.failures[0]
+		tg.failures = tg.failures[1:]
+		fail(w, r)
 	case strings.TrimSpace(post.Text) == "":
 		refuse(w, http.StatusBadRequest, "Bad Request: message text is empty", "")
 	case len(utf16.Encode([]rune(post.Text))) > 4096:
@@ -89,6 +96,27 @@ func (tg *telegram) startFloodControlAfter(posts int) {
 	tg.mu.Lock()
 	defer tg.mu.Unlock()
 	tg.floodAfter = posts
+}
+
+// failNextPosts sets the responses to the next calls of sendMessage, which post nothing.
+func (tg *telegram) failNextPosts(failures ...http.HandlerFunc) {
+	tg.mu.Lock()
+	defer tg.mu.Unlock()
+	tg.failures = failures
+}
+
+// proxyError is the response of the nginx in front of Telegram's server.
+func proxyError(status int) http.HandlerFunc {
+	return func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(status)
+		fmt.Fprintf(w, "<html><h1>%d %s</h1></html>", status, http.StatusText(status))
+	}
+}
+
+func (tg *telegram) countAttempts() int {
+	tg.mu.Lock()
+	defer tg.mu.Unlock()
+	return tg.attempts
 }
 
 func (tg *telegram) posts() []string {
