@@ -23,6 +23,9 @@ import (
 // maxRecovery is the minute in which a service must replace a dead connection, and a margin for a busy machine.
 const maxRecovery = 80 * time.Second
 
+// enhanceYourCalm is HTTP/2's error code for too many pings, and for any other overload.
+const enhanceYourCalm = "\x00\x00\x00\x0b"
+
 // A tlsProvider serves HTTPS with one protocol. Its connections can die, and have a limit on pings.
 type tlsProvider struct {
 	net.Listener
@@ -70,17 +73,23 @@ type providerConn struct {
 	pings    int
 }
 
+// Write changes the code with which net/http resets a connection's second call to that of an overloaded server.
 func (c *providerConn) Write(data []byte) (int, error) {
+	const (
+		resetSecondCall = "\x00\x00\x04\x03\x00\x00\x00\x00\x03"
+		internalError   = "\x00\x00\x00\x02"
+	)
+
 	if c.number <= c.provider.deadUpTo.Load() {
 		return len(data), nil
 	}
-	return c.Conn.Write(data)
+	return c.Conn.Write(bytes.ReplaceAll(data, []byte(resetSecondCall+internalError), []byte(resetSecondCall+enhanceYourCalm)))
 }
 
 func (c *providerConn) Read(data []byte) (int, error) {
 	const (
 		pingHeader   = "\x00\x00\x08\x06\x00\x00\x00\x00\x00"
-		tooManyPings = "\x00\x00\x08\x07\x00\x00\x00\x00\x00" + "\x7f\xff\xff\xff" + "\x00\x00\x00\x0b" // GOAWAY with ENHANCE_YOUR_CALM
+		tooManyPings = "\x00\x00\x08\x07\x00\x00\x00\x00\x00" + "\x7f\xff\xff\xff" + enhanceYourCalm // GOAWAY
 	)
 
 	n, err := c.Conn.Read(data)
@@ -99,6 +108,7 @@ type tlsChat struct {
 	pod      pod
 	provider *tlsProvider
 	silence  atomic.Int64 // the model's pause before its header
+	reset    atomic.Bool  // whether the provider resets the next call
 }
 
 // startTLSChat returns when a first question has opened a connection to the model.
@@ -106,6 +116,9 @@ func startTLSChat(t *testing.T, service, protocol string) *tlsChat {
 	c := &tlsChat{site: &site{t: t, calls: make(chan modelCall, 8)}, service: service}
 	c.fixedAnswer.Store(new("an answer"))
 	c.provider = serveTLS(t, protocol, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if c.reset.Swap(false) {
+			panic(http.ErrAbortHandler)
+		}
 		time.Sleep(time.Duration(c.silence.Load()))
 		c.serveModel(w, r)
 	}))
@@ -173,4 +186,13 @@ func TestServicesReplaceALostConnectionAndRepeatNoPaidCall(t *testing.T) {
 			assert.Len(t, s.chargedCards(t, "42"), 1)
 		},
 	})
+}
+
+func TestChatRepeatsACallThatAnOverloadedProviderHasReset(t *testing.T) {
+	t.Parallel()
+	c := startTLSChat(t, "chat", "h2")
+
+	c.reset.Store(true)
+	assert.True(t, c.answers("second", time.Minute))
+	assert.Len(t, c.calls, 2)
 }
