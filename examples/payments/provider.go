@@ -13,10 +13,10 @@ import (
 var errRefundDeclined = errors.New("the refund was declined")
 
 func newProvider(cfg config) *stripe.Client {
-	// Pings close a dead HTTP/2 connection after a minute. A call's timeout leaves that connection open, so all
-	// later calls would fail too. The SDK repeats a lost call with the same idempotency key.
+	// A call's timeout leaves a dead HTTP/2 connection open, so all later calls would fail too. Pings close it
+	// after 45 seconds, in time for the SDK's last attempt. All attempts have the same idempotency key.
 	transport := http.DefaultTransport.(*http.Transport).Clone()
-	transport.HTTP2 = &http.HTTP2Config{SendPingTimeout: 45 * time.Second, PingTimeout: 15 * time.Second}
+	transport.HTTP2 = &http.HTTP2Config{SendPingTimeout: 30 * time.Second, PingTimeout: 15 * time.Second}
 
 	return stripe.NewClient(cfg.providerKey, stripe.WithBackends(stripe.NewBackendsWithConfig(&stripe.BackendConfig{
 		URL:        &cfg.providerURL,

@@ -179,8 +179,9 @@ func TestServicesReplaceALostConnectionAndRepeatNoPaidCall(t *testing.T) {
 			p := startPod(t, buildExample(t, "payments"), append(s.podEnv, "PROVIDER_URL="+provider.url, provider.trustEnv, "PAGE_URL=http://localhost/")...)
 			require.Equal(t, http.StatusCreated, p.post(t, "7/pay", "a", "good").StatusCode)
 
+			const twoTimeouts = time.Minute // The connection must close earlier, or the SDK's last attempt can use it too.
 			provider.silenceOpenConnections()
-			resp := p.sendWithin(t, maxRecovery, "ann", "POST /orders/42/pay", "card=good",
+			resp := p.sendWithin(t, twoTimeouts, "ann", "POST /orders/42/pay", "card=good",
 				"Idempotency-Key", "b", "Content-Type", "application/x-www-form-urlencoded")
 			assert.Equal(t, http.StatusCreated, resp.StatusCode)
 			assert.Len(t, s.chargedCards(t, "42"), 1)
