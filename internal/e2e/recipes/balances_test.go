@@ -18,6 +18,7 @@ import (
 	"github.com/gorilla/mux"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/stdlib"
+	_ "github.com/lib/pq"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -209,6 +210,19 @@ func TestCancelledTransferStopsWaitingForAFullPool(t *testing.T) {
 
 	cancel()
 	assert.ErrorIs(t, <-result, context.Canceled, "the transfer waited for its own timeout")
+}
+
+// Unlike pgx, lib/pq does not check an idle connection before it uses that connection.
+func TestTransferReplacesStaleConnections(t *testing.T) {
+	url := pgtest.Database(t)
+	pgtest.Exec(t, url, twoAccounts)
+	db, err := sql.Open("postgres", url)
+	require.NoError(t, err)
+	defer db.Close()
+	pgtest.FillWithStaleConns(t, db)
+
+	require.NoError(t, changeBalances(t.Context(), db, ann, bob, 10))
+	assert.Equal(t, "90 110", readBalances(t, db))
 }
 
 // If only the payer is locked, as for a busy payee, the two transactions run concurrently.
