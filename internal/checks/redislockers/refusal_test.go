@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -102,6 +103,54 @@ func TestCancelledTriesDoNotStarveOtherTries(t *testing.T) {
 			assert.Error(t, p.try(ctx, "job"))
 		})
 		assert.Less(t, longest, maxRefusalTime)
+	})
+}
+
+// Concurrent tries share one call. If that call is cancelled, a try must not depend on a second call,
+// because each cancellation can make the try miss a refusal.
+func TestTryGetsTheNextRefusalDespiteTwoCancelledTries(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		masters := startMasters(t, 3)
+		masters.setTokens(t, "redislock", "", "x", "y") // Each try wins the split vote, and makes four attempts.
+		clients, links := masters.connect(t)
+		attempts := make(chan struct{}, 10)
+		clients[0].AddHook(hook{before: func(_ context.Context, args []any) {
+			if isAcquire(args) {
+				attempts <- struct{}{}
+			}
+		}})
+		p := startPod(t, "redislock", clients...)
+		require.Equal(t, 1, tryTogether(t, "warm-up", p))
+		for len(attempts) > 0 {
+			<-attempts
+		}
+		for _, link := range links {
+			link.Delay(withinZone, withinZone)
+		}
+
+		var tries sync.WaitGroup
+		startTry := func(want error) context.CancelFunc {
+			ctx, cancel := context.WithCancel(t.Context())
+			tries.Go(func() { assert.ErrorIs(t, p.try(ctx, "job"), want) })
+			synctest.Wait()
+			return cancel
+		}
+
+		startTry(lock.ErrBusy) // makes the attempts
+		<-attempts
+		cancelFirst := startTry(context.Canceled)
+		startTry(lock.ErrBusy) // shares the previous call
+
+		<-attempts
+		cancelSecond := startTry(context.Canceled)
+		cancelFirst()
+
+		<-attempts
+		<-attempts
+		cancelSecond()
+
+		tries.Wait()
+		assert.Zero(t, len(attempts), "further attempts")
 	})
 }
 
