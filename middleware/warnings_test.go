@@ -9,10 +9,12 @@ import (
 
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
+	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/replay"
+	"github.com/reqlock/reqlock/middleware/resume"
 	"github.com/reqlock/reqlock/middleware/testdata/fasthttpadaptor"
 )
 
@@ -44,4 +46,9 @@ func TestGuardWithoutAPresetDoesNotReadItsRecorderAtStartUp(t *testing.T) {
 	wrapped := struct{ lock.Locker }{memlock.New()}
 	unset := &struct{ *replay.Recorder }{}
 	assert.NotPanics(t, func() { newGuard(t, wrapped, middleware.WithReplay(unset)) })
+}
+
+func TestGuardStartsWithAResumerThatEmbedsAnUnsetLog(t *testing.T) {
+	unset := &struct{ *resume.Log }{}
+	assert.NotPanics(t, func() { newGuard(t, memlock.New(), middleware.WithResume(unset, keyfuncs.Const("ann"))) })
 }
