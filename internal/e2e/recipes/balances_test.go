@@ -214,12 +214,13 @@ func TestCancelledTransferStopsWaitingForAFullPool(t *testing.T) {
 
 // Unlike pgx, lib/pq does not check an idle connection before it uses that connection.
 func TestTransferReplacesStaleConnections(t *testing.T) {
-	url := pgtest.Database(t)
+	server := pgtest.Start(t)
+	url := server.URL("postgres")
 	pgtest.Exec(t, url, twoAccounts)
 	db, err := sql.Open("postgres", url)
 	require.NoError(t, err)
 	defer db.Close()
-	pgtest.FillWithStaleConns(t, db)
+	pgtest.RestartWithIdleConns(t, server, db)
 
 	require.NoError(t, changeBalances(t.Context(), db, ann, bob, 10))
 	assert.Equal(t, "90 110", readBalances(t, db))

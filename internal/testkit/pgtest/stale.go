@@ -3,34 +3,31 @@ package pgtest
 import (
 	"database/sql"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/pgserver"
 )
 
-// FillWithStaleConns fills the pool of db with idle connections that the server has closed, as in a restart.
-// It also ends the sessions of other pools on that database.
-func FillWithStaleConns(t testing.TB, db *sql.DB) {
+// RestartWithIdleConns fills the pool of db with idle connections to srv, and then restarts srv.
+//
+// pg_terminate_backend is no substitute. A session leaves pg_stat_activity before its socket closes,
+// so the next query can get a reset instead of the closed connection that a restart leaves.
+func RestartWithIdleConns(t testing.TB, srv *pgserver.Server, db *sql.DB) {
 	t.Helper()
 	const count = 5 // more than database/sql tries for one call
 	db.SetMaxIdleConns(count)
 
 	var conns []*sql.Conn
-	for range count + 1 {
+	for range count {
 		conn, err := db.Conn(t.Context())
 		require.NoError(t, err)
 		conns = append(conns, conn)
 	}
-
-	const endOthers = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
-	require.Eventually(t, func() bool {
-		var others int
-		err := conns[count].QueryRowContext(t.Context(), endOthers).Scan(&others)
-		return err == nil && others == 0
-	}, time.Minute, 10*time.Millisecond)
-
-	// The working connection returns last, so the full pool closes it.
 	for _, conn := range conns {
 		require.NoError(t, conn.Close())
 	}
+
+	srv.Stop()
+	require.NoError(t, srv.Start())
 }
