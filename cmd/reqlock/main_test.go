@@ -114,10 +114,14 @@ func TestAddressIsNoListAndHasNoQuotes(t *testing.T) {
 		"redis://:SECRET@SERVER/0\nredis://:SECRET@CLOSED/0":  "a list",
 		"redis://:SECRET@SERVER/0 CLOSED":                     "a list",
 		"redis://:SECRET@SERVER?client_name=a,redis://CLOSED": "a list",
-		"SERVER,CLOSED":            "a list",
-		"SERVER;CLOSED":            "a list",
-		`"redis://:SECRET@SERVER"`: "quotes",
-		`'SERVER'`:                 "quotes",
+		"redis://:SECRET@SERVER/0,:6380":                      "a list",
+		"redis://:SECRET@SERVER/0,/run/redis.sock":            "a list",
+		`redis://:SECRET@SERVER/0,"CLOSED"`:                   "a list",
+		"redis://:SECRET@SERVER/0|CLOSED":                     "a list",
+		"SERVER,CLOSED":                                       "a list",
+		"SERVER;CLOSED":                                       "a list",
+		`"redis://:SECRET@SERVER"`:                            "quotes",
+		`'SERVER'`:                                            "quotes",
 	} {
 		t.Run(address, func(t *testing.T) {
 			check(t, expand.Replace(address)).expectError(t, advice)
@@ -125,6 +129,7 @@ func TestAddressIsNoListAndHasNoQuotes(t *testing.T) {
 	}
 
 	check(t, expand.Replace("redis://:SECRET@SERVER/0?client_name=a@b,c")).expect(t, 0)
+	check(t, expand.Replace("redis://:SECRET@SERVER/0,")).expect(t, 0)
 }
 
 func TestPasswordOptionCanContainAURL(t *testing.T) {
