@@ -16,6 +16,7 @@ import (
 
 	"github.com/reqlock/reqlock/examples/chatserver/demomodel"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 )
 
 const resumedAndComplete = "resumed: complete, without a second run of the model"
@@ -40,7 +41,10 @@ func startService(t *testing.T, args ...string) *service {
 	}
 
 	s := &service{runs: runs}
-	s.proxy = httptest.NewServer(&httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) { r.SetURL(pods[s.moves.Load()%2]) }})
+	s.proxy = httptest.NewServer(&httputil.ReverseProxy{
+		Rewrite:   func(r *httputil.ProxyRequest) { r.SetURL(pods[s.moves.Load()%2]) },
+		Transport: sitetest.BufferRequests(http.DefaultTransport),
+	})
 	t.Cleanup(func() {
 		s.proxy.CloseClientConnections()
 		s.proxy.Close()

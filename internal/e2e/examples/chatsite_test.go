@@ -24,6 +24,7 @@ import (
 	"github.com/reqlock/reqlock/internal/e2e/chromium"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 )
 
 func TestMain(m *testing.M) {
@@ -77,7 +78,8 @@ func startSite(t *testing.T, path string, bundle []byte) *site {
 			resp.Body = &cuttingBody{ReadCloser: resp.Body, after: &s.cutAfter}
 			return nil
 		},
-		ErrorLog: log.New(io.Discard, "", 0),
+		Transport: sitetest.BufferRequests(http.DefaultTransport),
+		ErrorLog:  log.New(io.Discard, "", 0),
 	})
 
 	s.proxy = serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -26,6 +26,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 )
 
 const (
@@ -80,7 +81,7 @@ func startServer(t *testing.T, cmd *exec.Cmd) pod {
 
 func proxyTo(p pod) *httputil.ReverseProxy {
 	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: p.addr})
-	proxy.Transport = &http.Transport{DisableKeepAlives: true} // On a reused connection, net/http repeats requests.
+	proxy.Transport = sitetest.BufferRequests(&http.Transport{DisableKeepAlives: true}) // On a reused connection, net/http repeats requests.
 	proxy.ErrorLog = log.New(io.Discard, "", 0)
 	return proxy
 }
