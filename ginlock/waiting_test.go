@@ -50,7 +50,7 @@ func TestLateResponsePassesMiddlewareThatWaitsForItsGoroutine(t *testing.T) {
 		"cloned request":                {timeOut, clone, true, http.StatusPaymentRequired, "declined"},
 		"cloned with a new context":     {timeOut, cloneWithNewContext, false, http.StatusPaymentRequired, "declined"},
 		"like a disconnect":             {cancelWithoutCause, clone, false, http.StatusPaymentRequired, "declined"},
-		"like a disconnect over HTTP/2": {cancelWithoutCause, clone, true, 499, ""},
+		"like a disconnect over HTTP/2": {cancelWithoutCause, clone, true, http.StatusPaymentRequired, "declined"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {

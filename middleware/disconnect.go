@@ -30,7 +30,7 @@ import (
 // fail meanwhile. A stream begins with a flush, with gin's c.Stream, or with a write after the first
 // 64 KiB of a body that is not JSON. If httplock gets the writer of gin or negroni, the guard notices
 // a stream only with [WithMaxHold]. It notices none after gin's HandleContext, unless the target has a
-// guard too. This default does not apply to GET and HEAD, under [lock.Open], or behind timeout middleware
+// guard too. This default does not apply to GET and HEAD, under [lock.Open], or behind unknown middleware
 // that starts a goroutine. With an Idempotency-Key or [WithResume], that feature's own limit applies instead.
 //
 // With a limit of 0, a disconnect cancels the handler's context immediately, as without a guard. Pass 0
@@ -54,8 +54,9 @@ import (
 // So can an outer timeout while the client is connected. A payment therefore also needs a
 // transaction, or the provider's idempotency key.
 //
-// If hand-written gin middleware runs the guard on a second goroutine, no option or preset lets the
-// handler continue, and the guard warns. gin could otherwise send the response to another user.
+// If middleware inside gin, echo or Beego runs the guard on a second goroutine, no option or preset lets the
+// handler continue, and the guard warns. The router could otherwise send the response to another user.
+// gin-contrib/timeout is exempt from version 1.2.1 on.
 //
 // With this option or a preset, the context's Deadline does not show an outer timeout. After such a
 // timeout, the context's Err is [context.Canceled], and [context.Cause] returns the timeout.
@@ -76,7 +77,7 @@ func WithDetach(limit time.Duration) Option {
 	})
 }
 
-// planDisconnect sets req.delaysByDefault and req.attached. Nested guards share the default Delay of
+// planDisconnect sets req.delaysByDefault. Nested guards share the default Delay of
 // the outermost guard that locks, because a handler must notice the loss of that guard's lease.
 func (req *request) planDisconnect() {
 	if ctx := req.r.Context(); lockedByOuter(ctx) {
@@ -85,18 +86,22 @@ func (req *request) planDisconnect() {
 		req.delaysByDefault = req.needsDefaultDelay()
 	}
 
-	outlivesClient := req.delaysByDefault || req.detachLimit() > 0 || req.joinable // A leader continues for its followers.
-	if !outlivesClient || !respwriter.BehindTimeout(req.r) {
-		return
-	}
-
-	// Timeout middleware can return at the disconnect. Its router then reuses its state for another user.
-	req.delaysByDefault = false
-	if respwriter.GinCanReuseContext() {
-		req.attached = true
+	// Unknown middleware can return at the disconnect. Its router then reuses its state for another user.
+	outlivesClient := req.delaysByDefault || req.requestedDetach() > 0 || req.joinable // A leader continues for its followers.
+	req.delaysByDefault = req.delaysByDefault && !req.loan.Unknown
+	if outlivesClient && req.loan.InRouter {
 		req.joinable = false
-		req.guard.problems.Report(req.r.Context(), ginGoroutine, nil)
+		req.guard.problems.Report(req.r.Context(), unsafeGoroutine, nil)
 	}
+}
+
+// handlerWriter returns the protected writer if the guard makes the handler write late, or writes for it.
+// Any other handler gets w, as without a guard.
+func (req *request) handlerWriter(w http.ResponseWriter) http.ResponseWriter {
+	if req.delaysByDefault || req.requestedDetach() > 0 || req.entry != nil || req.stream != nil || req.guard.budget != nil {
+		return req.client
+	}
+	return w
 }
 
 // needsDefaultDelay reports whether a disconnect could stop a write halfway, and no option decides about that.
@@ -116,10 +121,13 @@ func (req *request) hasOwnLimit() bool {
 
 // detachLimit returns the time for which the options let the handler continue without clients.
 func (req *request) detachLimit() time.Duration {
-	if req.attached {
+	if req.loan.InRouter {
 		return 0
 	}
+	return req.requestedDetach()
+}
 
+func (req *request) requestedDetach() time.Duration {
 	limit := req.guard.detach
 	if req.entry != nil {
 		limit = max(limit, req.entry.detach)

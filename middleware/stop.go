@@ -39,6 +39,7 @@ import (
 // key. A missing key, an invalid name or an outage is written as a [Denial].
 func (g *Guard) Stop(w http.ResponseWriter, r *http.Request) {
 	req := g.newRequest(w, r, nil)
+	defer req.loan.ExitIfEnded()
 	defer req.buffers.Close()
 
 	stopped, err := req.stop()
@@ -47,6 +48,7 @@ func (g *Guard) Stop(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
+	w = req.client
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Cache-Control", "no-store")
 	_, _ = fmt.Fprintf(w, `{"stopped":%t}`, stopped)

@@ -51,7 +51,7 @@ func throughProxy(t *testing.T, h handler) handler {
 }
 
 func TestDisconnectBehindSafeTimeoutsOfGin(t *testing.T) {
-	const left, limit = time.Second, time.Minute
+	const left, limit = time.Second, 2 * time.Minute
 	mounts := map[string]func(guard, handler gin.HandlerFunc) http.Handler{
 		"gin-contrib": func(guard, handler gin.HandlerFunc) http.Handler {
 			router := gin.New()
@@ -66,7 +66,7 @@ func TestDisconnectBehindSafeTimeoutsOfGin(t *testing.T) {
 	}
 
 	for name, mount := range mounts {
-		for cancelled, opts := range map[time.Duration][]middleware.Option{left: nil, left + limit: {middleware.WithDetach(limit)}} {
+		for cancelled, opts := range map[time.Duration][]middleware.Option{left + time.Minute: nil, left + limit: {middleware.WithDetach(limit)}} {
 			t.Run(name+"/"+cancelled.String(), func(t *testing.T) {
 				bubble.Test(t, func(t *testing.T) {
 					var seen guardtest.Events

@@ -1,6 +1,7 @@
 package respwriter
 
 import (
+	"io"
 	"maps"
 	"net/http"
 	"net/http/httptest"
@@ -10,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/felixge/httpsnoop"
 	"github.com/stretchr/testify/assert"
@@ -98,6 +100,29 @@ func TestResponseShowsItsEnd(t *testing.T) {
 	assert.False(t, resp.showsSuccess())
 	assert.False(t, resp.belongsToAnother(request))
 	assert.True(t, next.belongsToAnother(request))
+}
+
+func TestLoanEndsWithItsResponse(t *testing.T) {
+	for _, http2 := range []bool{false, true} {
+		var loan Loan
+		var protected http.ResponseWriter
+		first := func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("Outer", "kept")
+			borrowed := make(chan Loan)
+			go func() { borrowed <- Borrow(w, r) }()
+			loan = <-borrowed
+			protected = loan.Protect(w)
+
+			assert.NoError(t, loan.CheckHTTP2(), r.Proto)
+			assert.False(t, loan.server.finished(), r.Proto)
+		}
+		serveInTurn(t, http2, first)
+
+		require.Eventually(t, loan.Ended, time.Minute, time.Millisecond)
+		_, err := io.WriteString(protected, "late")
+		assert.ErrorIs(t, err, http.ErrHandlerTimeout)
+		assert.Equal(t, "kept", protected.Header().Get("Outer"))
+	}
 }
 
 func TestSecondGoroutineIsRecognized(t *testing.T) {

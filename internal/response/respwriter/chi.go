@@ -1,0 +1,82 @@
+package respwriter
+
+import (
+	"context"
+	"reflect"
+)
+
+// A chiRoute is a private copy of chi's routing context, which has the URL's parameters. chi pools the
+// original, so a handler that outlives timeout middleware would read those of another user.
+type chiRoute struct {
+	key            any
+	original, copy chiContext
+}
+
+type chiContext interface{ RoutePattern() string }
+
+// Lend returns the context for the handler.
+func (l *Loan) Lend(ctx context.Context) context.Context {
+	if l.route == nil {
+		return ctx
+	}
+	return context.WithValue(ctx, l.route.key, l.route.copy)
+}
+
+// TakeBack shows outer middleware the pattern that a subrouter has matched, unless the request has ended.
+func (l *Loan) TakeBack() {
+	if c := l.route; c != nil && l.ctx.Err() == nil && c.copy.RoutePattern() != c.original.RoutePattern() {
+		reflect.ValueOf(c.original).Elem().Set(reflect.ValueOf(c.copy).Elem())
+	}
+}
+
+// copyChiRoute searches the ancestors of ctx, because only an import of chi would give it the key. It returns
+// nil if chi has taken the original on this goroutine. callsChi alone can also mean a subrouter.
+func copyChiRoute(ctx context.Context, callsChi bool) *chiRoute {
+	for v := reflect.Indirect(reflect.ValueOf(ctx)); v.Kind() == reflect.Struct; v = parentContext(v) {
+		if v.Type().String() != "context.valueCtx" {
+			continue
+		}
+		original, ok := writable(v.FieldByName("val")).Interface().(chiContext)
+		pointer := reflect.ValueOf(original)
+		if !ok || pointer.Type().String() != "*chi.Context" || pointer.IsNil() {
+			continue
+		}
+		if callsChi && writable(v).Addr().Interface().(context.Context).Done() == ctx.Done() {
+			return nil
+		}
+
+		route := reflect.New(pointer.Type().Elem())
+		route.Elem().Set(pointer.Elem())
+		cloneSlices(route.Elem())
+		return &chiRoute{writable(v.FieldByName("key")).Interface(), original, route.Interface().(chiContext)}
+	}
+	return nil
+}
+
+// parentContext returns the struct of the first context in v, or the zero Value.
+func parentContext(v reflect.Value) reflect.Value {
+	for i := range v.NumField() {
+		switch f := v.Field(i); {
+		case f.Type() == reflect.TypeFor[context.Context]():
+			return reflect.Indirect(f.Elem())
+		case f.Kind() == reflect.Struct && v.Type().Field(i).Anonymous: // as in the context of WithTimeout
+			return f
+		}
+	}
+	return reflect.Value{}
+}
+
+func cloneSlices(v reflect.Value) {
+	for i := range v.NumField() {
+		switch f := writable(v.Field(i)); f.Kind() {
+		case reflect.Struct:
+			cloneSlices(f)
+		case reflect.Slice:
+			f.Set(reflect.AppendSlice(reflect.Zero(f.Type()), f))
+		}
+	}
+}
+
+func writable(field reflect.Value) reflect.Value {
+	return reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem()
+}
