@@ -18,6 +18,7 @@ import (
 	"github.com/reqlock/reqlock/internal/base/durations"
 	"github.com/reqlock/reqlock/internal/response/detach"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/internal/stores/optional"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -32,6 +33,8 @@ import (
 // a stream only with [WithMaxHold]. It notices none after gin's HandleContext, unless the target has a
 // guard too. This default does not apply to GET and HEAD, under [lock.Open], or behind unknown middleware
 // that starts a goroutine. With an Idempotency-Key or [WithResume], that feature's own limit applies instead.
+// The default also ends if the client is gone while the handler has been waiting for more than a second
+// for a call with pace.Queued, or in a slots.Pool's Acquire.
 //
 // With a limit of 0, a disconnect cancels the handler's context immediately, as without a guard. Pass 0
 // for a long poll, and wherever a disconnect must stop slow work that does not stream.
@@ -228,6 +231,30 @@ func (req *request) timerOwner() optional.DetachExtender {
 // hidWriteError reports whether WithDetach has discarded a part of the response.
 func (req *request) hidWriteError() bool {
 	return req.detachedWriter != nil && req.detachedWriter.Unsent()
+}
+
+// hiddenFromShutdown reports whether http.Server.Shutdown stops waiting for the handler when the client
+// leaves. It waits only for HTTP/2's streams, and for the server's own goroutine.
+func (req *request) hiddenFromShutdown() bool { return req.r.ProtoMajor > 1 || req.loan.CanEnd() }
+
+// track makes the Locker and the Recorder's store wait in Close while the handler is abandoned.
+func (req *request) track() {
+	if req.hiddenFromShutdown() {
+		stores.HandlersOf(req.guard.locks).Add(req.scope)
+		stores.TraitsOf(req.guard.recorder).Handlers.Add(req.scope)
+	}
+}
+
+func (req *request) untrack() {
+	if req.hiddenFromShutdown() {
+		stores.HandlersOf(req.guard.locks).Remove(req.scope)
+		stores.TraitsOf(req.guard.recorder).Handlers.Remove(req.scope)
+	}
+}
+
+// Abandoned implements [stores.Handler]. An outer guard can hide the disconnect from this one.
+func (s *scope) Abandoned() bool {
+	return s.Err() == nil && findScope(s, func(o *scope) bool { return o.Env.Request.Err() != nil }) != nil
 }
 
 // lockedByOuter reports whether ctx comes from a guard that excludes other requests.

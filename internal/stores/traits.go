@@ -18,6 +18,9 @@ type Traits struct {
 	// LegacyExpiry is the time after which the store of a Recorder has no record of the first release
 	// without an Idempotency-Key.
 	LegacyExpiry time.Time
+
+	// Handlers belongs to the Locker that has the store of a Recorder. It can be nil.
+	Handlers *Handlers
 }
 
 // A Placement is the place of a feature's store. It must reach the same processes as the Locker.

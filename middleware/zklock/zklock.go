@@ -114,6 +114,7 @@ func (l *Locker) Interrupt(ctx context.Context, key string) (bool, error) {
 // returns nil.
 func (l *Locker) Close() error {
 	l.closeOnce.Do(func() {
+		stores.Close(&l.storeProvider)
 		l.backend.stopCleaning()
 		l.core.Close()
 		l.backend.session.close(l.backend.claims.anyHeld())
