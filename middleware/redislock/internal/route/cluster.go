@@ -293,6 +293,7 @@ func (c *cluster) retireMasters(addrs []string, heirs []*master, now time.Time) 
 		hadSlots := m.hasSlots
 		m.hasSlots = slices.Contains(addrs, addr)
 		if hadSlots && !m.hasSlots {
+			c.env.OnNewServer()
 			for _, heir := range heirs {
 				heir.InheritGrace(m.Server)
 			}

@@ -1,0 +1,15 @@
+-- Stores a claim again, if the server has lost its record. A record that a later repair has
+-- removed is not lost.
+--
+-- KEYS[1], ARGV[1] to ARGV[3]  see claim.lua
+-- KEYS[2]  the fence of the record's latest repair, if it has had one
+--
+-- Replies 1 if it has stored the claim, and otherwise 0.
+
+-- include record.lua
+
+if free and tonumber(redis.call('GET', KEYS[2]) or 0) < own_fence then
+  redis.call('SET', KEYS[1], 'c' .. ARGV[1] .. ' ' .. ARGV[2], 'PX', ARGV[3])
+  return 1
+end
+return 0
