@@ -23,7 +23,7 @@ type feedback struct {
 	outputUntil time.Time // time until which a call's output limit counts
 
 	isAnthropic bool
-	shortage    float64   // from 0 if plenty is left of both token limits, to 1 if one is used up
+	shortage    float64   // from 0 if plenty is left of all token limits, to 1 if one is used up
 	readAt      time.Time // time of the response that has set these fields
 }
 
@@ -32,8 +32,14 @@ func (f *feedback) record(r *http.Response, call modelapi.Request, queued bool) 
 	if !queued {
 		call.Prompt = 0 // The prompt can be cached, and would then hide a shortage.
 	}
-	input, isAnthropic := shareLeft(r.Header, "Input", call.Prompt) // One large prompt of a job is no shortage.
-	output, _ := shareLeft(r.Header, "Output", 0)
+	input, isAnthropic := shareLeft(r.Header, "Input-Tokens", call.Prompt) // One large prompt of a job is no shortage.
+	output, _ := shareLeft(r.Header, "Output-Tokens", 0)
+
+	// These headers show a workspace's limit, or else the sum of the other two. A day's limit would slow a job for hours.
+	fullAt, _ := time.Parse(time.RFC3339, r.Header.Get("Anthropic-Ratelimit-Tokens-Reset"))
+	if workspace, _ := shareLeft(r.Header, "Tokens", call.Prompt); isAnthropic && time.Until(fullAt) < time.Hour {
+		input = min(input, workspace)
+	}
 
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -80,7 +86,7 @@ func (f *feedback) weigh(call modelapi.Request, queued bool) (tokens, slowdown f
 // These limits refill steadily, so they stay nearly full at a correct rate. The X-RateLimit headers of
 // other servers can also be low then: they can describe a window, one key of a gateway, or a month's budget.
 func shareLeft(h http.Header, kind string, own int64) (left float64, known bool) {
-	prefix := "Anthropic-Ratelimit-" + kind + "-Tokens-"
+	prefix := "Anthropic-Ratelimit-" + kind + "-"
 	remaining, remainingErr := strconv.ParseInt(h.Get(prefix+"Remaining"), 10, 64)
 	limit, limitErr := strconv.ParseInt(h.Get(prefix+"Limit"), 10, 64)
 	if remainingErr != nil || limitErr != nil || limit <= 0 {

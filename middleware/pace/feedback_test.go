@@ -18,6 +18,15 @@ import (
 	"github.com/reqlock/reqlock/middleware/quota"
 )
 
+// workspace returns the headers of a response that leaves such a percentage of a workspace's limit.
+func workspace(left int, fullAt string) http.Header {
+	h := anthropic(100, 100)
+	h.Set("Anthropic-Ratelimit-Tokens-Limit", "40000")
+	h.Set("Anthropic-Ratelimit-Tokens-Remaining", strconv.Itoa(left*400))
+	h.Set("Anthropic-Ratelimit-Tokens-Reset", fullAt)
+	return h
+}
+
 // anthropic returns the headers of a response that leaves such percentages of the token limits.
 func anthropic(input, output int) http.Header {
 	return http.Header{
@@ -59,6 +68,8 @@ func TestAnthropicsHeadersCorrectTheEstimate(t *testing.T) {
 		"less input":      {anthropic(50, 100), 0, 4.6},
 		"less output":     {anthropic(100, 25), 0, 21.5},
 		"nothing left":    {anthropic(0, -5), 0, 63},
+		"a workspace":     {workspace(50, "2000-01-01T00:00:30Z"), 0, 4.6},
+		"a day's limit":   {workspace(50, "2000-01-01T12:00:00Z"), 0, 1},
 		"no limit":        {http.Header{"Anthropic-Ratelimit-Input-Tokens-Remaining": {"0"}}, 1, 1},
 		"no number":       {http.Header{"Anthropic-Ratelimit-Input-Tokens-Limit": {"9"}, "Anthropic-Ratelimit-Input-Tokens-Remaining": {"NaN"}}, 1, 1},
 		"OpenAI":          {http.Header{"X-Ratelimit-Limit-Tokens": {"5000000"}, "X-Ratelimit-Remaining-Tokens": {"1"}}, 1, 1},

@@ -33,7 +33,7 @@ func (info Info) CheckReady() error {
 
 	uptime, hasUptime := info.uptime()
 	isClusterMaster := info.Field("cluster_enabled") == "1" && !info.IsReplica()
-	if isClusterMaster && hasUptime && uptime < clusterStartDelay {
+	if isClusterMaster && hasUptime && uptime.Abs() < clusterStartDelay { // negative after a step of the clock
 		return startingError("CLUSTERDOWN the master has only just started")
 	}
 	return nil
