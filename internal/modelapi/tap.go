@@ -40,6 +40,8 @@ type Tap struct {
 	status  int // 0 until the header is final
 	format  Format
 	hasBody bool
+	flushed bool
+	gaveUp  bool
 	reader  bodyReader // nil if the body is not read, or not read any more
 	stream  *Stream    // the reader, if the body has events
 	relay   *Relay     // the reader, if it also writes the response
@@ -155,7 +157,22 @@ func (t *Tap) End() Result {
 	return t.result
 }
 
+// NoteFailure records that the handler has reported a failure. That matters only if a stream has begun
+// with a success, and has not reached its final event.
+func (t *Tap) NoteFailure() {
+	isStream := t.format.Framing == Events || (t.flushed && t.format.Framing != JSON)
+	if isStream && t.status < http.StatusBadRequest && !t.atFinalEvent() {
+		t.gaveUp = true
+	}
+}
+
+// GaveUp reports whether NoteFailure was called during a stream.
+func (t *Tap) GaveUp() bool { return t.gaveUp }
+
 func (t *Tap) WriteHeader(status int) {
+	if status >= http.StatusBadRequest {
+		t.NoteFailure()
+	}
 	if !respwriter.Informational(status) {
 		t.commit(status)
 	}
@@ -198,6 +215,7 @@ func (t *Tap) ReadFrom(src io.Reader) (int64, error) {
 
 func (t *Tap) FlushError() error {
 	t.commit(http.StatusOK)
+	t.flushed = true
 	return t.Passthrough.FlushError()
 }
 

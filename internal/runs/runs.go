@@ -6,6 +6,8 @@ import (
 	"context"
 	"errors"
 	"time"
+
+	"github.com/reqlock/reqlock/middleware/lock"
 )
 
 // A Link connects the processes that share a Redis. It identifies a run by the name in
@@ -33,6 +35,16 @@ type Linker interface {
 	// Runs returns the Locker's Link, or nil if its topology has none.
 	Runs() Link
 }
+
+// A Directory lets processes find each other's runs although their guards lock elsewhere. Its locks
+// exclude nothing, but their [lock.SameError] names the run to its duplicates.
+type Directory struct {
+	lock.Locker
+	Link Link
+}
+
+// EntryPrefix starts the keys of a Directory. The loss of such a lock is not reported.
+const EntryPrefix = "reqlock-run:"
 
 // A Message is sent to the process that has a run.
 type Message struct {

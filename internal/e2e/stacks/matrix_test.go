@@ -136,6 +136,8 @@ func (s scenario) expect() result {
 	}
 	if s.runsTwice() {
 		want.Runs, tokens = 2, tokens+f.Tokens
+	} else if s.ending == stopped && s.has(withResume) {
+		want.Answers["retry"] = answer{Status: http.StatusConflict, Reason: middleware.Interrupted}
 	} else if !s.finishes() {
 		want.Answers["retry"] = answer{Status: http.StatusConflict, Reason: middleware.CutShort}
 	}
@@ -232,8 +234,6 @@ type exception struct {
 
 var exceptions = []exception{
 	duplicateOnSamePod, proxyRemovesEncoding, forwardRemovesEncoding, streamWithoutIDs, eventIgnoresInterrupt,
-	// preset.Chat reports duplicateOnSamePod.
-	{"join: local_store", func(s scenario) bool { return s.constructor == chatPreset && duplicateOnSamePod.applies(s) }},
 	// An unknown format can only be estimated.
 	{"quota: unknown_format", func(s scenario) bool { return s.has(withQuota) && s.format == fakemodel.Custom }},
 	// The same holds for a whole answer that reports no usage.
@@ -243,9 +243,9 @@ var exceptions = []exception{
 }
 
 var (
-	// The duplicate goes to the leader's pod, because only redislock joins between pods. See the
+	// The duplicate goes to the leader's pod, because only redislock and Chat join between pods. See the
 	// comment of join.For.
-	duplicateOnSamePod = exception{"", func(s scenario) bool { return s.locker.localJoin }}
+	duplicateOnSamePod = exception{"", func(s scenario) bool { return s.locker.localJoin && s.constructor.name != "Chat" }}
 
 	// The handler removes Accept-Encoding. A proxy must do that even without a guard. See
 	// docs/reference/routers.md.

@@ -75,6 +75,17 @@ func HadContent(r *http.Request) bool {
 	return b.source.started && !b.source.noChunk
 }
 
+// EndedEmpty reports whether the HTTP/1 server's own reader has reached the end of a chunked body without
+// any data. Behind a wrapper or a copy, such a body looks consumed.
+func EndedEmpty(serverBody reflect.Value) bool {
+	body := indirect(serverBody)
+	if !body.IsValid() {
+		return false
+	}
+	s, _ := describeForeign(body)
+	return s.started && s.noChunk
+}
+
 const (
 	maxWrappers          = 16
 	maxDecompressorDepth = 4
