@@ -22,7 +22,7 @@ func request(name, value string) *http.Request {
 }
 
 func sum(r *http.Request, body string) string {
-	s, _ := fingerprint.Rules{}.Sum(r, []byte(body))
+	s := fingerprint.Rules{}.Sum(r, []byte(body))
 	return s
 }
 

@@ -54,7 +54,7 @@ func (g *generator) fingerprint() string {
 
 	contentType, body := g.body()
 	r.Header.Set("Content-Type", contentType+"; version="+g.value("parameter of Content-Type"))
-	sum, _ := g.rules.Sum(r, body)
+	sum := g.rules.Sum(r, body)
 	return sum
 }
 
