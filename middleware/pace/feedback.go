@@ -15,6 +15,8 @@ const (
 
 	plenty      = 0.75 // share of one of Anthropic's token limits from which the queue has its full rate
 	maxSlowdown = 100  // factor for a queued call if nothing is left
+
+	maxRefill = time.Hour // longest time until a limit is full again, if the queue must follow that limit
 )
 
 // A feedback holds what the responses to this process show about the provider's way of counting.
@@ -34,11 +36,9 @@ func (f *feedback) record(r *http.Response, call modelapi.Request, queued bool) 
 	}
 	input, isAnthropic := shareLeft(r.Header, "Input-Tokens", call.Prompt) // One large prompt of a job is no shortage.
 	output, _ := shareLeft(r.Header, "Output-Tokens", 0)
-
-	// These headers show a workspace's limit, or else the sum of the other two. A day's limit would slow a job for hours.
-	fullAt, _ := time.Parse(time.RFC3339, r.Header.Get("Anthropic-Ratelimit-Tokens-Reset"))
-	if workspace, _ := shareLeft(r.Header, "Tokens", call.Prompt); isAnthropic && time.Until(fullAt) < time.Hour {
-		input = min(input, workspace)
+	left := min(input, output)
+	if isAnthropic {
+		left = min(left, workspaceShareLeft(r.Header, call.Prompt))
 	}
 
 	f.mu.Lock()
@@ -50,7 +50,7 @@ func (f *feedback) record(r *http.Response, call modelapi.Request, queued bool) 
 	// An error without the headers can come from a proxy, so it shows nothing about the provider.
 	if isAnthropic || r.StatusCode < http.StatusBadRequest {
 		f.isAnthropic = isAnthropic
-		f.shortage = max(1-min(input, output)/plenty, 0)
+		f.shortage = max(1-left/plenty, 0)
 		f.readAt = time.Now()
 	}
 }
@@ -93,4 +93,18 @@ func shareLeft(h http.Header, kind string, own int64) (left float64, known bool)
 		return 1, false
 	}
 	return (float64(max(remaining, 0)) + float64(own)) / float64(limit), true
+}
+
+// workspaceShareLeft is like shareLeft for Anthropic's limit on all tokens. Its headers describe a workspace's
+// limit if that is the strictest, and otherwise the sum of the limits on input and output.
+//
+// It returns 1 for a limit such as a day's, which would slow a job for hours although no call is refused.
+func workspaceShareLeft(h http.Header, own int64) float64 {
+	fullAt, err := time.Parse(time.RFC3339, h.Get("Anthropic-Ratelimit-Tokens-Reset"))
+	if err == nil && time.Until(fullAt) > maxRefill {
+		return 1
+	}
+
+	left, _ := shareLeft(h, "Tokens", own)
+	return left
 }

@@ -4,7 +4,10 @@ import (
 	"fmt"
 	"math"
 	"net/http"
+	"testing"
 	"time"
+
+	"github.com/stretchr/testify/assert"
 )
 
 // The rules in this file come from https://platform.claude.com/docs/en/api/rate-limits:
@@ -14,6 +17,7 @@ import (
 //   - Output counts while the model produces it, and max_tokens does not count.
 //   - A 429 has Retry-After. The headers give each limit, its remainder, and the time at which it is full again.
 //     A remainder of tokens is rounded to the nearest thousand.
+//   - A workspace can have a lower limit. The headers for "tokens" then describe that limit.
 //
 // That page leaves three things open. The mock assumes that a bucket holds one minute, that the headers
 // describe the moment of the response, and that an empty bucket for output refuses new calls but ends no running one.
@@ -21,6 +25,8 @@ var (
 	anthropicRequests = rule{header: "requests"}
 	anthropicInput    = rule{header: "input-tokens", amount: uncachedPrompt}
 	anthropicOutput   = rule{header: "output-tokens", amount: output, countLive: true}
+
+	anthropicWorkspace = rule{header: "tokens", amount: uncachedPrompt}
 )
 
 // ample is the factor of a limit that no run reaches.
@@ -51,4 +57,16 @@ func setAnthropicHeaders(h http.Header, c *counter) {
 	h.Set(prefix+"-limit", fmt.Sprintf("%.0f", c.perMinute))
 	h.Set(prefix+"-remaining", fmt.Sprintf("%.0f", remaining))
 	h.Set(prefix+"-reset", full.UTC().Format(time.RFC3339))
+}
+
+// pace.Config has the organization's limit, and users take 30 % of the workspace's.
+func TestJobKeepsToTheLimitOfAnAnthropicWorkspace(t *testing.T) {
+	const share = 0.5
+	rules := append(anthropicTokens(1), anthropicWorkspace.times(share))
+	workspace := vendor{name: "Anthropic with a workspace", tokens: rules, retryAfter: true}
+
+	r := measure(t, target{workspace, true}, trueLimit, load{users: 0.3 * share, workers: 50, queued: true})
+	assert.GreaterOrEqual(t, r.answered, 99.0)
+	assert.GreaterOrEqual(t, r.used, 80.0)
+	assert.Empty(t, r.warnings)
 }
