@@ -249,6 +249,25 @@ func TestPriceOfEachKindOfToken(t *testing.T) {
 	}
 }
 
+func TestDenialSaysWhyTheModelIsUnreadable(t *testing.T) {
+	const request = `{"model":"m","messages":[]}`
+	utf16 := strings.Join(strings.Split(request, ""), "\x00") + "\x00"
+	s := serve(t, setup{limits: []quota.Limit{plenty}, opts: []quota.Option{withPrices}, handler: said("2")})
+
+	for name, c := range map[string]struct{ contentType, encoding, body, want string }{
+		"UTF-16":            {"application/json", "", utf16, "not UTF-16"},
+		"UTF-16 with a BOM": {"application/json", "", "\xff\xfe" + utf16, "not UTF-16"},
+		"UTF-16 in gzip":    {"application/json", "gzip", gzipped(utf16), "not UTF-16"},
+		"zstd":              {"application/json", "zstd", "\x28\xb5\x2f\xfd\x00", `Content-Encoding \"zstd\" is not supported`},
+		"truncated":         {"application/json", "", `{"messages":[`, "not valid JSON"},
+		"audio":             {"audio/wav", "", "RIFF\x00\x00\x00\x00", "names no model"},
+	} {
+		a := s.get(body(c.body), set("Content-Type", c.contentType), set("Content-Encoding", c.encoding))
+		assert.Equal(t, http.StatusBadRequest, a.StatusCode, name)
+		assert.Contains(t, a.Text, c.want, name)
+	}
+}
+
 func TestModelWithoutAPrice(t *testing.T) {
 	s := serve(t, setup{limits: []quota.Limit{plenty}, opts: []quota.Option{withPrices}, handler: said("2")})
 

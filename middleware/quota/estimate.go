@@ -114,11 +114,30 @@ func (s *spending) setPrice(r *http.Request, e Estimate) error {
 	}
 
 	err := s.plan.setModel(model, unambiguous)
-	needsNoPrice := model == "" && e == (Estimate{}) && r.ContentLength == 0 // such as a GET of the history
-	if base.Is[*middleware.DeniedError](err) && needsNoPrice {
+	denied, isDenial := base.As[*middleware.DeniedError](err)
+	if !isDenial || model != "" {
+		return err
+	}
+
+	needsNoPrice := e == (Estimate{}) && r.ContentLength == 0 // such as a GET of the history
+	if needsNoPrice {
 		s.unpriced = true
 		return nil
 	}
+
+	if cause, ok := base.As[reqbody.FormatError](checkReadable(r)); ok {
+		denied.Denial.Detail = "the request's model cannot be read: " + cause.Error()
+	}
+	return denied
+}
+
+// checkReadable returns a [reqbody.FormatError] if the encoding or the syntax of the body can hide its
+// model. It does not wait for the client.
+func checkReadable(r *http.Request) error {
+	if declaresUpload(r.Header) || isRPCStream(r) || !reqbody.Received(r) {
+		return reqbody.CheckEncoding(r.Header)
+	}
+	_, err := reqbody.PeekJSON(r)
 	return err
 }
 
