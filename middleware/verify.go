@@ -4,6 +4,7 @@ import (
 	"net/http"
 
 	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/guard/degrade"
 )
 
 // WithVerify rejects a request as [Unverified] if verify returns an error. Use it to check the
@@ -37,4 +38,22 @@ func (req *request) verify() error {
 		return deny(Unverified, "", err)
 	}
 	return nil
+}
+
+var noEventID = degrade.Problem{
+	Feature: degrade.Guard, Cause: "no_event_id",
+	Message: "a verified delivery has no valid event ID, so it gets 400 and its event is lost: " +
+		"correct WebhookConfig.EventID, or use keyfuncs.FirstOf if the sender has several formats",
+}
+
+// checkEventID warns if a webhook's key function has found no ID. err is the error of classify. The request
+// has passed verify, so a stranger cannot cause the warning.
+func (req *request) checkEventID(err error) {
+	if !req.guard.preset.PerKey || req.key != "" {
+		return
+	}
+
+	if denied, ok := base.As[*DeniedError](err); ok && denied.Denial.Reason == NoKey {
+		req.guard.problems.Report(req.r.Context(), noEventID, denied.Denial.Err)
+	}
 }
