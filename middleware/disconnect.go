@@ -18,7 +18,6 @@ import (
 	"github.com/reqlock/reqlock/internal/base/durations"
 	"github.com/reqlock/reqlock/internal/response/detach"
 	"github.com/reqlock/reqlock/internal/response/respwriter"
-	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/internal/stores/optional"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -33,8 +32,14 @@ import (
 // a stream only with [WithMaxHold]. It notices none after gin's HandleContext, unless the target has a
 // guard too. This default does not apply to GET and HEAD, under [lock.Open], or behind unknown middleware
 // that starts a goroutine. With an Idempotency-Key or [WithResume], that feature's own limit applies instead.
+//
 // The default also ends if the client is gone while the handler has been waiting for more than a second
-// for a call with pace.Queued, or in a slots.Pool's Acquire.
+// for a call with pace.Queued, or in a slots.Pool's Acquire. Abandoned calls could otherwise fill that
+// queue for good. Pass a limit if your handler charges before such a wait.
+//
+// Abandoned handlers still load your database. If clients retry while it is slow, and each attempt
+// repeats its write, the database may not recover. Limit the handlers with [WithSlots] and a short
+// wait, use preset.DoubleClick, or pass 0 if the write is safe to cut.
 //
 // With a limit of 0, a disconnect cancels the handler's context immediately, as without a guard. Pass 0
 // for a long poll, and wherever a disconnect must stop slow work that does not stream.
@@ -59,7 +64,8 @@ import (
 //
 // If middleware inside gin, echo or Beego runs the guard on a second goroutine, no option or preset lets the
 // handler continue, and the guard warns. The router could otherwise send the response to another user.
-// gin-contrib/timeout is exempt from version 1.2.1 on.
+// gin-contrib/timeout is exempt from version 1.2.1 on. See
+// https://github.com/reqlock/reqlock/blob/main/docs/reference/middleware.md#timeout-middleware.
 //
 // With this option or a preset, the context's Deadline does not show an outer timeout. After such a
 // timeout, the context's Err is [context.Canceled], and [context.Cause] returns the timeout.
@@ -101,7 +107,9 @@ func (req *request) planDisconnect() {
 // handlerWriter returns the protected writer if the guard makes the handler write late, or writes for it.
 // Any other handler gets w, as without a guard.
 func (req *request) handlerWriter(w http.ResponseWriter) http.ResponseWriter {
-	if req.delaysByDefault || req.requestedDetach() > 0 || req.entry != nil || req.stream != nil || req.guard.budget != nil {
+	writesLate := req.delaysByDefault || req.requestedDetach() > 0
+	guardWrites := req.entry != nil || req.stream != nil || req.guard.budget != nil
+	if writesLate || guardWrites {
 		return req.client
 	}
 	return w
@@ -130,6 +138,7 @@ func (req *request) detachLimit() time.Duration {
 	return req.requestedDetach()
 }
 
+// requestedDetach is like detachLimit, but ignores the router.
 func (req *request) requestedDetach() time.Duration {
 	limit := req.guard.detach
 	if req.entry != nil {
@@ -231,30 +240,6 @@ func (req *request) timerOwner() optional.DetachExtender {
 // hidWriteError reports whether WithDetach has discarded a part of the response.
 func (req *request) hidWriteError() bool {
 	return req.detachedWriter != nil && req.detachedWriter.Unsent()
-}
-
-// hiddenFromShutdown reports whether http.Server.Shutdown stops waiting for the handler when the client
-// leaves. It waits only for HTTP/2's streams, and for the server's own goroutine.
-func (req *request) hiddenFromShutdown() bool { return req.r.ProtoMajor > 1 || req.loan.CanEnd() }
-
-// track makes the Locker and the Recorder's store wait in Close while the handler is abandoned.
-func (req *request) track() {
-	if req.hiddenFromShutdown() {
-		stores.HandlersOf(req.guard.locks).Add(req.scope)
-		stores.TraitsOf(req.guard.recorder).Handlers.Add(req.scope)
-	}
-}
-
-func (req *request) untrack() {
-	if req.hiddenFromShutdown() {
-		stores.HandlersOf(req.guard.locks).Remove(req.scope)
-		stores.TraitsOf(req.guard.recorder).Handlers.Remove(req.scope)
-	}
-}
-
-// Abandoned implements [stores.Handler]. An outer guard can hide the disconnect from this one.
-func (s *scope) Abandoned() bool {
-	return s.Err() == nil && findScope(s, func(o *scope) bool { return o.Env.Request.Err() != nil }) != nil
 }
 
 // lockedByOuter reports whether ctx comes from a guard that excludes other requests.

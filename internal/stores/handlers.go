@@ -7,8 +7,10 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
-// maxCloseWait is the longest time for which [Close] waits for abandoned handlers.
-const maxCloseWait = 15 * time.Second
+const (
+	maxCloseWait      = 15 * time.Second // the longest time for which [Close] waits for abandoned handlers
+	closePollInterval = 10 * time.Millisecond
+)
 
 // A Handler is a running request that http.Server.Shutdown misses after its client has left.
 type Handler interface {
@@ -58,8 +60,9 @@ func (s *Handlers) Remove(h Handler) {
 // await asks the Handlers, because a callback of a request's context could run after Close has begun.
 func (s *Handlers) await() {
 	s.awaited.Do(func() {
-		for start := time.Now(); s.anyAbandoned() && time.Since(start) < maxCloseWait; {
-			time.Sleep(10 * time.Millisecond)
+		deadline := time.Now().Add(maxCloseWait)
+		for s.anyAbandoned() && time.Now().Before(deadline) {
+			time.Sleep(closePollInterval)
 		}
 	})
 }

@@ -24,8 +24,12 @@ func (l *Loan) Lend(ctx context.Context) context.Context {
 
 // TakeBack shows outer middleware the pattern that a subrouter has matched, unless the request has ended.
 func (l *Loan) TakeBack() {
-	if c := l.route; c != nil && l.ctx.Err() == nil && c.copy.RoutePattern() != c.original.RoutePattern() {
-		reflect.ValueOf(c.original).Elem().Set(reflect.ValueOf(c.copy).Elem())
+	route := l.route
+	if route == nil || l.ctx.Err() != nil {
+		return
+	}
+	if route.copy.RoutePattern() != route.original.RoutePattern() {
+		reflect.ValueOf(route.original).Elem().Set(reflect.ValueOf(route.copy).Elem())
 	}
 }
 
@@ -41,14 +45,17 @@ func copyChiRoute(ctx context.Context, callsChi bool) *chiRoute {
 		if !ok || pointer.Type().String() != "*chi.Context" || pointer.IsNil() {
 			continue
 		}
-		if callsChi && writable(v).Addr().Interface().(context.Context).Done() == ctx.Done() {
+		routed := writable(v).Addr().Interface().(context.Context)
+		noTimeoutSince := routed.Done() == ctx.Done()
+		if callsChi && noTimeoutSince {
 			return nil
 		}
 
 		route := reflect.New(pointer.Type().Elem())
 		route.Elem().Set(pointer.Elem())
 		cloneSlices(route.Elem())
-		return &chiRoute{writable(v.FieldByName("key")).Interface(), original, route.Interface().(chiContext)}
+		key := writable(v.FieldByName("key")).Interface()
+		return &chiRoute{key: key, original: original, copy: route.Interface().(chiContext)}
 	}
 	return nil
 }
@@ -66,6 +73,7 @@ func parentContext(v reflect.Value) reflect.Value {
 	return reflect.Value{}
 }
 
+// cloneSlices gives each slice in the struct v its own array.
 func cloneSlices(v reflect.Value) {
 	for i := range v.NumField() {
 		switch f := writable(v.Field(i)); f.Kind() {
@@ -77,6 +85,7 @@ func cloneSlices(v reflect.Value) {
 	}
 }
 
+// writable returns a private field as if it were exported.
 func writable(field reflect.Value) reflect.Value {
 	return reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem()
 }

@@ -2,11 +2,9 @@ package respwriter
 
 import (
 	"context"
-	"io"
 	"net/http"
 	"runtime"
 	"strings"
-	"sync"
 )
 
 // A Loan is a request's use of pooled objects: the server's buffers, and the state of its router. Timeout
@@ -26,6 +24,9 @@ type Loan struct {
 	w      http.ResponseWriter // nil if the middleware protects all of its methods
 	server serverWriterRef     // the writer behind w when the Loan began
 	route  *chiRoute           // nil unless chi can reuse its routing context
+
+	// endsAtDisconnect is true if the middleware certainly returns at a disconnect, and the server cannot show that.
+	endsAtDisconnect bool
 }
 
 // Borrow returns the Loan of a guard that has received w and r on the caller's goroutine.
@@ -45,7 +46,9 @@ func Borrow(w http.ResponseWriter, r *http.Request) Loan {
 		return Loan{}
 	}
 	s := readStack()
-	if s.awaited || (s.servesHTTP3 && r.ProtoMajor == 3) || (!hasServer && !s.continuesRouter) {
+	onHTTP3Goroutine := s.servesHTTP3 && r.ProtoMajor == 3
+	calledDirectly := !hasServer && !s.continuesRouter
+	if s.awaited || onHTTP3Goroutine || calledDirectly {
 		return Loan{}
 	}
 
@@ -54,6 +57,7 @@ func Borrow(w http.ResponseWriter, r *http.Request) Loan {
 	l := Loan{ctx: r.Context(), server: server, route: copyChiRoute(r.Context(), s.callsChi)}
 	l.InRouter = s.continuesRouter || (outerRouter && !isGin)
 	l.Unknown = l.InRouter || outerRouter || !s.buffers
+	l.endsAtDisconnect = s.buffers && r.ProtoMajor == 3
 	if l.Unknown || !InTimeoutHandler(w) { // go-zero passes a late flush on.
 		l.w = w
 	}
@@ -69,9 +73,13 @@ func (l *Loan) Ended() bool {
 	if l.w == nil || l.ctx.Err() == nil {
 		return false
 	}
-	if finished := l.server.finished(); finished || !l.Unknown {
-		return finished
+	if l.server.finished() || (l.endsAtDisconnect && l.ctx.Err() == context.Canceled) {
+		return true
 	}
+	if !l.Unknown {
+		return false
+	}
+
 	current, _ := findServerWriter(l.w)
 	return !current.Equal(l.server.Value)
 }
@@ -83,68 +91,3 @@ func (l *Loan) ExitIfEnded() {
 		runtime.Goexit()
 	}
 }
-
-// Protect returns a writer that refuses each call after the Loan has ended. It returns w if an adapter
-// or an outer guard does that, because the record of that guard still needs the calls.
-func (l Loan) Protect(w http.ResponseWriter) http.ResponseWriter {
-	if l.w == nil || isProtected(w) {
-		return w
-	}
-	p := &protected{Passthrough: Passthrough{w}, loan: l, lastHeader: func() http.Header { return http.Header{} }}
-	p.lastHeader = sync.OnceValue(p.Header().Clone)
-	p.out.InheritProgress(w)
-	return p.out.Wrap(w, p)
-}
-
-func isProtected(w http.ResponseWriter) bool {
-	for depth := 0; w != nil && depth < maxDepth; depth++ {
-		if own, ok := w.(*Writer); ok && is[*protected](own.hooks) {
-			return true
-		}
-		w = unwrapOrField(w)
-	}
-	return false
-}
-
-// protected implements [Hooks].
-type protected struct {
-	Passthrough
-	loan Loan
-	out  Writer
-
-	// lastHeader outlasts the Loan. After an empty header, a record would delete those of outer middleware.
-	lastHeader func() http.Header
-}
-
-// do calls f, unless the Loan has ended. HTTP/2's writer panics if the Loan ends after that check.
-func (p *protected) do(f func() error) (err error) {
-	if err = http.ErrHandlerTimeout; p.loan.Ended() {
-		return err
-	}
-	defer func() {
-		if p.loan.Ended() {
-			_ = recover()
-		}
-	}()
-	return f()
-}
-
-func (p *protected) Header() (h http.Header) {
-	if p.do(func() error { h = p.Passthrough.Header(); return nil }) != nil {
-		return p.lastHeader()
-	}
-	return h
-}
-
-func (p *protected) WriteHeader(status int) {
-	_ = p.do(func() error { p.Passthrough.WriteHeader(status); return nil })
-}
-
-func (p *protected) Write(b []byte) (n int, err error) {
-	err = p.do(func() (err error) { n, err = p.Passthrough.Write(b); return err })
-	return n, err
-}
-
-func (p *protected) FlushError() error                     { return p.do(p.Passthrough.FlushError) }
-func (p *protected) WriteString(s string) (int, error)     { return p.Write([]byte(s)) }
-func (p *protected) ReadFrom(src io.Reader) (int64, error) { return Copy(p, src) }
