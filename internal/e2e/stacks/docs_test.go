@@ -48,7 +48,13 @@ func echoGuard(guard *middleware.Guard) echo.MiddlewareFunc {
 			return err
 		})
 		return func(c echo.Context) error {
-			defer c.SetResponse(c.Response()) // Outer middleware must see the guard's denials.
+			request, response := c.Request(), c.Response()
+			defer func() {
+				// After timeout middleware has returned, c can serve another user.
+				if request.Context().Err() == nil || c.Request().URL == request.URL {
+					c.SetResponse(response) // Outer middleware must see the guard's denials.
+				}
+			}()
 			c.Request().Pattern = c.Path()
 			for _, name := range c.ParamNames() {
 				c.Request().SetPathValue(name, c.Param(name))
@@ -69,7 +75,13 @@ func echo5Guard(guard *middleware.Guard) echo5.MiddlewareFunc {
 			return err
 		})
 		return func(c *echo5.Context) error {
-			defer c.SetResponse(c.Response()) // Outer middleware must see the guard's denials.
+			request, response := c.Request(), c.Response()
+			defer func() {
+				// After timeout middleware has returned, c can serve another user.
+				if request.Context().Err() == nil || c.Request().URL == request.URL {
+					c.SetResponse(response) // Outer middleware must see the guard's denials.
+				}
+			}()
 			return handler(c)
 		}
 	}
