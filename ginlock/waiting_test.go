@@ -18,15 +18,17 @@ import (
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
+// awaitGoroutine is middleware that runs the chain on a second goroutine, and waits for it.
+func awaitGoroutine(c *gin.Context) {
+	done := make(chan struct{})
+	go func() {
+		c.Next()
+		close(done)
+	}()
+	<-done
+}
+
 func TestLateResponsePassesMiddlewareThatWaitsForItsGoroutine(t *testing.T) {
-	wait := func(c *gin.Context) {
-		done := make(chan struct{})
-		go func() {
-			c.Next()
-			close(done)
-		}()
-		<-done
-	}
 	timeOut := func(c *gin.Context) {
 		ctx, cancel := context.WithTimeout(c.Request.Context(), time.Second)
 		defer cancel()
@@ -57,7 +59,7 @@ func TestLateResponsePassesMiddlewareThatWaitsForItsGoroutine(t *testing.T) {
 				locks := memlock.New()
 				outerGuard := ginlock.New(locks, keyfuncs.Const("outer"), middleware.WithMaxHold(time.Minute))
 				router := gin.New()
-				router.POST("/", tt.outer, wait, outerGuard, tt.between, ginlock.New(locks, keyfuncs.Const("inner")), func(c *gin.Context) {
+				router.POST("/", tt.outer, awaitGoroutine, outerGuard, tt.between, ginlock.New(locks, keyfuncs.Const("inner")), func(c *gin.Context) {
 					time.Sleep(2 * time.Second)
 					c.String(http.StatusPaymentRequired, "declined")
 				})

@@ -70,3 +70,4 @@ jobs:
       - name: Trust the checkout, which belongs to another user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: ./scripts/test
+      - run: go -C internal/leaks test ./... # These tests depend on private fields of net/http.
