@@ -112,6 +112,9 @@ func (l *Locker) Interrupt(ctx context.Context, key string) (bool, error) {
 // [lock.ErrLost]. Its key stays locked until the session times out, because the
 // holder may still be running. Close can be called repeatedly and always
 // returns nil.
+//
+// Close first waits for up to 15 seconds for guarded handlers whose clients have left, because
+// Shutdown can miss those on HTTP/2 and behind timeout middleware.
 func (l *Locker) Close() error {
 	l.closeOnce.Do(func() {
 		stores.Close(&l.storeProvider)
