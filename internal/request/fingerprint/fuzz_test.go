@@ -22,8 +22,7 @@ func request(name, value string) *http.Request {
 }
 
 func sum(r *http.Request, body string) string {
-	s := fingerprint.Rules{}.Sum(r, []byte(body))
-	return s
+	return fingerprint.Rules{}.Sum(r, []byte(body))
 }
 
 // Equal requests have the same parts for the handler's parser. Both bodies come

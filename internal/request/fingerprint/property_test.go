@@ -54,8 +54,7 @@ func (g *generator) fingerprint() string {
 
 	contentType, body := g.body()
 	r.Header.Set("Content-Type", contentType+"; version="+g.value("parameter of Content-Type"))
-	sum := g.rules.Sum(r, body)
-	return sum
+	return g.rules.Sum(r, body)
 }
 
 // addHeaders adds up to two lines of each header.
