@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"sync/atomic"
 
 	"github.com/reqlock/reqlock/internal/response/respwriter"
 )
@@ -41,12 +42,14 @@ type Tap struct {
 	format  Format
 	hasBody bool
 	flushed bool
-	gaveUp  bool
 	reader  bodyReader // nil if the body is not read, or not read any more
 	stream  *Stream    // the reader, if the body has events
 	relay   *Relay     // the reader, if it also writes the response
 	bare    *jsonBody  // reader of JSON that is declared as events, or nil
 	scratch []byte     // buffer of WriteString
+
+	outer  *Tap        // Tap of an outer guard, or nil
+	failed atomic.Bool // set by NoteFailure of this Tap or an inner one
 
 	ended  bool
 	result Result
@@ -55,7 +58,10 @@ type Tap struct {
 type tapKey struct{}
 
 // WithTap returns a context with a new Tap for one response.
-func WithTap(ctx context.Context) context.Context { return context.WithValue(ctx, tapKey{}, new(Tap)) }
+func WithTap(ctx context.Context) context.Context {
+	outer, _ := ctx.Value(tapKey{}).(*Tap)
+	return context.WithValue(ctx, tapKey{}, &Tap{outer: outer})
+}
 
 // TapFrom returns the Tap of ctx. Outside a guard, it returns a new Tap.
 func TapFrom(ctx context.Context) *Tap {
@@ -159,15 +165,31 @@ func (t *Tap) End() Result {
 
 // NoteFailure records that the handler has reported a failure. That matters only if a stream has begun
 // with a success, and has not reached its final event.
+//
+// The innermost Tap that reads the response decides for the outer ones, because a Sharer between two
+// guards passes the response on later, on another goroutine.
 func (t *Tap) NoteFailure() {
-	isStream := t.format.Framing == Events || (t.flushed && t.format.Framing != JSON)
-	if isStream && t.status < http.StatusBadRequest && !t.atFinalEvent() {
-		t.gaveUp = true
+	if t.out == nil && t.outer != nil {
+		t.outer.NoteFailure()
+		return
+	}
+	if !t.isSuccessfulStream() || t.atFinalEvent() {
+		return
+	}
+
+	for tap := t; tap != nil; tap = tap.outer {
+		tap.failed.Store(true)
 	}
 }
 
-// GaveUp reports whether NoteFailure was called during a stream.
-func (t *Tap) GaveUp() bool { return t.gaveUp }
+// FailedInStream reports whether the handler has reported a failure during a stream; see NoteFailure.
+func (t *Tap) FailedInStream() bool { return t.failed.Load() && t.isSuccessfulStream() }
+
+// isSuccessfulStream reports whether the response has begun as a stream, without an error status.
+func (t *Tap) isSuccessfulStream() bool {
+	isStream := t.format.Framing == Events || (t.flushed && t.format.Framing != JSON)
+	return isStream && t.status < http.StatusBadRequest
+}
 
 func (t *Tap) WriteHeader(status int) {
 	if status >= http.StatusBadRequest {
