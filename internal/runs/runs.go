@@ -37,11 +37,18 @@ type Linker interface {
 }
 
 // A Directory lets processes find each other's runs although their guards lock elsewhere. Its locks
-// exclude nothing, but their [lock.SameError] names the run to its duplicates.
+// protect no data. A duplicate that tries one gets a [lock.SameError], which names the run.
 type Directory struct {
 	lock.Locker
 	Link Link
+
+	// Subscribe starts the subscription for messages in the background. Otherwise the first Acquire waits
+	// for it, which takes a second timeout if Redis is silent.
+	Subscribe func()
 }
+
+// Runs implements [Linker].
+func (d *Directory) Runs() Link { return d.Link }
 
 // EntryPrefix starts the keys of a Directory. The loss of such a lock is not reported.
 const EntryPrefix = "reqlock-run:"

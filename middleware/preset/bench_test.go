@@ -21,7 +21,7 @@ import (
 )
 
 // BenchmarkRoundTrips sends first attempts over a slow link to Redis, and reports their time in round
-// trips. Only the requests to DoubleClick have no Idempotency-Key.
+// trips. The requests to DoubleClick and Chat-unkeyed have no Idempotency-Key.
 func BenchmarkRoundTrips(b *testing.B) {
 	type closer interface {
 		lock.Locker
@@ -32,7 +32,7 @@ func BenchmarkRoundTrips(b *testing.B) {
 		"redislock":   func(c *redis.Client) (closer, error) { return redislock.New(c) },
 		"redsynclock": func(c *redis.Client) (closer, error) { return redsynclock.New(c) },
 	} {
-		for _, name := range []string{"Chat", "Chat+quota", "Payments", "DoubleClick"} {
+		for _, name := range []string{"Chat", "Chat-unkeyed", "Chat+quota", "Payments", "DoubleClick"} {
 			b.Run(locker+"/"+name, func(b *testing.B) {
 				proxy := redistest.NewProxy(b, redistest.Start(b).Addr())
 				proxy.Delay(20 * time.Millisecond)
@@ -55,7 +55,7 @@ func BenchmarkRoundTrips(b *testing.B) {
 						before, total, ping = 0, 0, 0
 					}
 					caller, idempotencyKey := "ann", strconv.Itoa(i)
-					if name == "DoubleClick" {
+					if name == "DoubleClick" || name == "Chat-unkeyed" {
 						caller, idempotencyKey = strconv.Itoa(i), ""
 					}
 

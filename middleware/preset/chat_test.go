@@ -3,7 +3,9 @@ package preset_test
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -12,6 +14,7 @@ import (
 
 	"github.com/reqlock/reqlock/httplock"
 	"github.com/reqlock/reqlock/internal/testkit"
+	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
@@ -74,6 +77,39 @@ func TestSameTextAfterAStopRunsAgain(t *testing.T) {
 			defer func() { assert.Equal(t, id+" aborted", reply.wait()) }()
 		}
 	})
+}
+
+func TestRetryOfAStoppedMessageIsInterrupted(t *testing.T) {
+	for name, returns := range map[string]func(){"returns": func() {}, "aborts": func() { panic(http.ErrAbortHandler) }} {
+		t.Run(name, func(t *testing.T) {
+			locks, model := memlock.New(), newScriptedModel()
+			handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				model.ServeHTTP(w, r)
+				returns()
+			})
+			var seen guardtest.Events
+			s := startChat(t, func() (lock.Locker, lock.Locker) { return locks, locks }, handler, func(lock.Locker) []middleware.Option {
+				return []middleware.Option{middleware.WithObserver(seen.Observe)}
+			})
+
+			message := chatRequest{user: "ann", id: "first", key: "k", text: "hi"}
+			first := s.send(message)
+			require.True(t, first.begun())
+			require.True(t, s.stop(1, "ann", "k"))
+			first.wait()
+			guardtest.Await[lock.Released](t, &seen)
+
+			assert.Equal(t, "409 interrupted", s.send(message).wait())
+			assert.Len(t, model.runs, 1)
+
+			var warnings strings.Builder
+			log := lock.LogTo(slog.New(slog.NewTextHandler(&warnings, &slog.HandlerOptions{Level: slog.LevelWarn})))
+			for _, event := range seen.All() {
+				log(t.Context(), event)
+			}
+			assert.Empty(t, warnings.String())
+		})
+	}
 }
 
 // A watchedLog shows the test which logs were opened.

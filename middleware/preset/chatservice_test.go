@@ -125,6 +125,15 @@ func startChat(t *testing.T, backend chatBackend, model http.Handler, options fu
 	return s
 }
 
+// sharingPod returns the pod to which a duplicate can go if its leader runs on the pod leader. That is wanted,
+// except with memlock, whose guards have separate Sharers.
+func (s *chatService) sharingPod(leader, wanted int) int {
+	if _, local := s.locks.(*memlock.Locker); local {
+		return leader
+	}
+	return wanted
+}
+
 // A chatRequest sends a message. Without a text, it asks the stream route.
 type chatRequest struct {
 	pod                 int

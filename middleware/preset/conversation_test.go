@@ -20,7 +20,6 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/quota"
-	"github.com/reqlock/reqlock/middleware/redislock"
 	"github.com/reqlock/reqlock/middleware/slots"
 )
 
@@ -222,9 +221,7 @@ func (c *conversation) doubleClick(m *message) {
 	}
 
 	second := m.chatRequest
-	if _, sharesAcrossPods := c.locks.(*redislock.Locker); sharesAcrossPods {
-		second.pod = c.IntN(2)
-	}
+	second.pod = c.sharingPod(m.pod, c.IntN(2))
 
 	a, b := c.send(m.chatRequest), c.send(second)
 	a.begun() // A click after the end of the answer would be a new message.

@@ -21,7 +21,7 @@ import (
 )
 
 func ExampleChat() {
-	locks := memlock.New()        // in production: redislock.New, which shares a running answer between processes
+	locks := memlock.New()        // in production: redsynclock.New or redislock.New
 	user := keyfuncs.Const("ann") // in production: the authenticated user
 	chat := keyfuncs.Join(keyfuncs.Const("chat"), keyfuncs.PathValue("chat"))
 	guard, err := preset.Chat(locks, preset.ChatConfig{User: user, Session: chat},

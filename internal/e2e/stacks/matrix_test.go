@@ -134,11 +134,12 @@ func (s scenario) expect() result {
 	if s.ending == dropped {
 		want.Answers["first"] = part
 	}
-	if s.runsTwice() {
+	switch {
+	case s.runsTwice():
 		want.Runs, tokens = 2, tokens+f.Tokens
-	} else if s.ending == stopped && s.has(withResume) {
+	case s.ending == stopped && s.has(withResume):
 		want.Answers["retry"] = answer{Status: http.StatusConflict, Reason: middleware.Interrupted}
-	} else if !s.finishes() {
+	case !s.finishes():
 		want.Answers["retry"] = answer{Status: http.StatusConflict, Reason: middleware.CutShort}
 	}
 	if s.has(withQuota) {
@@ -243,8 +244,8 @@ var exceptions = []exception{
 }
 
 var (
-	// The duplicate goes to the leader's pod, because only redislock and Chat join between pods. See the
-	// comment of join.For.
+	// The duplicate goes to the leader's pod, because a Sharer from join.For reaches other pods only with
+	// redislock. See the comment of that function. The Sharer of preset.Chat reaches them with any Locker.
 	duplicateOnSamePod = exception{"", func(s scenario) bool { return s.locker.localJoin && s.constructor.name != "Chat" }}
 
 	// The handler removes Accept-Encoding. A proxy must do that even without a guard. See

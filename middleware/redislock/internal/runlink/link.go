@@ -42,6 +42,13 @@ func New(router *route.Router) runs.Link {
 	return l
 }
 
+// Subscribe starts to open the inbox of one server. The other masters of a Cluster open theirs on first use.
+func Subscribe(router *route.Router) {
+	if srv := router.Next("", nil, nil); srv != nil {
+		srv.Inbox.Open()
+	}
+}
+
 func (l *link) AddReceiver(r runs.Receiver) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

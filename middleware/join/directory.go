@@ -1,0 +1,50 @@
+package join
+
+// If the guard's Locker cannot name the run that holds a key, a duplicate in another process cannot find
+// that run. preset.Chat then gives its Sharer a [runs.Directory], in which each leader lists its run before
+// it waits for the key. Other Sharers have none, because their requests can be reads that must be current.
+
+import (
+	"context"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/internal/runs"
+	"github.com/reqlock/reqlock/internal/stores/pending"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// list enters r in the directory, or returns the [lock.SameError] of an equal run. It tries only once, and
+// ignores other errors, because a failure of the directory must not delay or reject a request.
+func (r *run) list() error {
+	directory := r.of.directory
+	if directory == nil {
+		return nil
+	}
+
+	options := lock.Options{TTL: r.ttl, Work: r.work, Except: r.except}
+	entry, err := directory.Acquire(r.context, runs.EntryPrefix+r.work, options)
+	if base.Is[*lock.SameError](err) {
+		return err
+	}
+
+	r.of.mu.Lock()
+	defer r.of.mu.Unlock()
+	r.entry = entry
+	return nil
+}
+
+// unlist removes r from the directory in the background, and makes the Locker's Close wait for that.
+// The caller holds the mutex.
+func (r *run) unlist() {
+	entry := r.entry
+	if entry == nil {
+		return
+	}
+	r.entry = nil
+
+	untrack := pending.Of(r.of.others).Track(func() bool { return true })
+	go func() {
+		defer untrack()
+		_ = entry.Release(context.Background()) // After a failure, the TTL removes the entry.
+	}()
+}
