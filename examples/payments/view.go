@@ -19,6 +19,7 @@ type view struct {
 	State    state  `json:"state"`
 	Redirect string `json:"redirect,omitempty"` // the bank's page for 3-D Secure
 	Reason   string `json:"reason,omitempty"`   // why the last payment has failed
+	Untried  bool   `json:"untried,omitempty"`  // whether ?stored=1 has found no intent, so that no newer state exists
 }
 
 // viewOf combines an order with its intent, which can be nil.

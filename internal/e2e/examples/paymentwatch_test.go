@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/e2e/chromium"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 )
 
@@ -17,6 +18,7 @@ const (
 	pollInterval   = 2 * time.Second
 	declinedText   = "Your card was declined."
 	unloadableText = "The order cannot be loaded at the moment."
+	unknownText    = "We cannot check at the moment whether this order is paid."
 )
 
 // intentReads returns how often the pods have read an intent from the provider.
@@ -78,6 +80,66 @@ func TestIdlePaymentPageReadsTheDatabaseOftenAndTheProviderRarely(t *testing.T) 
 
 	s.pods[1].postUntil(t, "42/pay", "b", "good", http.StatusCreated)
 	b.hasText("#status", "Paid.")
+}
+
+func TestPaymentPageDoesNotCallAnOrderUnpaidDuringAnOutageOfTheProvider(t *testing.T) {
+	s, b := openPaymentPage(t)
+	b.useFakeClock()
+	b.idle(3 * time.Minute)
+
+	payer := tab{t, chromium.Tab(t)}
+	payer.do(chromedp.Navigate("http://" + s.pods[1].addr + "/?order=42"))
+	payer.hasText("#status", notPaidText)
+	call := s.hold(t, 1, movesMoney, func() { payer.payWith("A good card") })
+	waitUntil(t, func() bool { return s.intentReads() > 0 }) // The first tab has read the unpaid intent.
+
+	s.providerDown.Store(true)
+	call.deliver()
+	payer.do(chromedp.Reload())
+	for _, each := range []tab{b, payer} {
+		each.hasText("#status", unknownText)
+		each.hasText("h1", "Order 42: €19.99")
+	}
+
+	s.providerDown.Store(false)
+	b.hasText("#status", "Paid.")
+}
+
+func TestPayingPageShowsAPaymentThatOnlyTheWebhookReports(t *testing.T) {
+	s, b := openPaymentPage(t)
+	s.webhooksTo.Store(&s.pods[1])
+	b.useFakeClock()
+	b.run(`window.posts = 0; const realFetch = fetch;
+		window.fetch = (url, init) => { if (init?.method === "POST") posts++; return realFetch(url, init) }`)
+	call := s.hold(t, 1, movesMoney, func() { b.payWith("A good card") })
+
+	b.jump(pollInterval)
+	b.hasText("#status", "Paying…")
+	call.deliver()
+	b.hasText("#status", "Paid.")
+	assert.Zero(t, s.intentReads())
+
+	// The client repeats its silent request, and finally gives up.
+	b.run(`window.changed = false;
+		new MutationObserver(() => { changed = true }).observe(document.querySelector("#status"), { childList: true })`)
+	b.idle(12 * time.Minute)
+	b.until(`posts > 1 && !changed && !document.forms[0].checkVisibility()`)
+	assert.Len(t, s.chargedCards(t, "42"), 1)
+}
+
+func TestPaymentPageReadsTheProviderSoonAfterAChangeOfState(t *testing.T) {
+	s, b := openPaymentPage(t)
+	s.pods[1].postUntil(t, "42/pay", "a", "declined", http.StatusPaymentRequired)
+	b.useFakeClock()
+	b.idle(4 * time.Minute)
+
+	// The pause is now longer than the minute for which hold waits.
+	first := s.hold(t, 1, readsIntent, func() { b.jump(time.Hour) })
+	second := s.hold(t, 1, readsIntent, func() { first.replyWith(http.StatusOK, `{"status":"processing"}`) })
+	b.hasText("#status", "Waiting for the bank…")
+
+	second.deliver().reply()
+	b.until(`document.forms[0].checkVisibility()`)
 }
 
 func TestHiddenPaymentPageDoesNotPoll(t *testing.T) {
