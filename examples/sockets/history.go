@@ -26,10 +26,11 @@ var (
 
 // A turn is a question with its answer.
 type turn struct {
-	ID       string `json:"id"`
-	Question string `json:"question"`
-	Answer   string `json:"answer"`
-	Ending   kind   `json:"ending,omitempty"` // the kind of the last reply; empty while it is unknown
+	ID       string    `json:"id"`
+	Question string    `json:"question"`
+	Answer   string    `json:"answer"`
+	Ending   kind      `json:"ending,omitempty"` // the kind of the last reply; empty while it is unknown
+	Asked    time.Time `json:"asked,omitzero"`   // when the question was saved; zero after its last reply
 }
 
 // redisHistory keeps the last turns of each chat. Replace it with your database.
@@ -67,7 +68,7 @@ func (h redisHistory) saveQuestion(ctx context.Context, m message) ([]turn, erro
 		if last := len(turns) - 1; last >= 0 && turns[last].Question == m.Text && turns[last].Answer == "" {
 			turns = turns[:last]
 		}
-		return append(turns, turn{ID: m.ID, Question: m.Text})
+		return append(turns, turn{ID: m.ID, Question: m.Text, Asked: time.Now()})
 	})
 }
 

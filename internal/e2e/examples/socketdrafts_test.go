@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	cdppage "github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
 	"github.com/stretchr/testify/require"
 )
@@ -19,12 +20,6 @@ const (
 func (b tab) warnsOnClose(warns bool) {
 	b.t.Helper()
 	b.until(fmt.Sprintf(`dispatchEvent(new Event("beforeunload", { cancelable: true })) === %t`, !warns))
-}
-
-// setOnline sets navigator.onLine, which otherwise depends on the network of the machine.
-func (b tab) setOnline(online bool) {
-	b.t.Helper()
-	b.run(fmt.Sprintf(`Object.defineProperty(navigator, "onLine", { value: %t, configurable: true })`, online))
 }
 
 // expireRecords deletes the records of the answers, as Redis does after a day. The history stays.
@@ -72,7 +67,6 @@ func TestSocketPageKeepsTypedTextAndARefusedQuestion(t *testing.T) {
 func TestSocketPageWarnsBeforeItLosesAQuestion(t *testing.T) {
 	s := startSocketSite(t)
 	b := s.tab
-	b.setOnline(true)
 
 	s.network.Refuse(true)
 	s.network.CutAll()
@@ -98,18 +92,104 @@ func TestSocketPageWarnsBeforeItLosesAQuestion(t *testing.T) {
 	b.warnsOnClose(false)
 
 	s.network.BlackHole(true) // The socket stays open.
-	b.setOnline(false)
-	b.say("without a network")
+	b.say("on a dead connection")
 	b.warnsOnClose(true)
+}
+
+func TestSocketPageWarnsWhileItsQuestionWaitsForAnotherTab(t *testing.T) {
+	s := startSocketSite(t)
+	second := s.open("1")
+	second.hasText("#status", "")
+
+	first := s.begin("hi")
+	second.say("more")
+	second.hasText("#status", socketWaiting)
+	second.run(`window.warnedImmediately = !dispatchEvent(new Event("beforeunload", { cancelable: true }))`)
+	second.until("warnedImmediately")
+
+	first.finish("two")
+	call := s.nextCall()
+	second.warnsOnClose(false) // before the first word
+	call.finish("three")
+	second.endsWith("hi", "one two", "more", "three")
+}
+
+func TestSocketPageKeepsTextThatIsTypedBeforeItsScriptHasLoaded(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	b.enter("a draft")
+
+	// This listener runs after the HTML is parsed, and before the page's module.
+	b.runOnNextLoads(`document.addEventListener("readystatechange", () => {
+		if (!sessionStorage.hasTyped) document.querySelector("#text").value = "early";
+		sessionStorage.hasTyped = true;
+	}, { once: true })`)
+	for range 2 {
+		b.do(chromedp.Reload())
+		b.until(ready)
+		b.hasText("#text", "a draft\n\nearly")
+	}
+}
+
+// runOnNextLoads runs a script before the scripts of each page that the tab loads from now on.
+func (b tab) runOnNextLoads(script string) {
+	b.t.Helper()
+	_, err := chromedp.Call(b.ctx, cdppage.AddScriptToEvaluateOnNewDocument, cdppage.AddScriptToEvaluateOnNewDocumentParams{Source: script})
+	require.NoError(b.t, err)
+}
+
+func TestSocketPageShowsASentQuestionAndKeepsTheFocus(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	long := strings.Repeat("a\n", 60)
+	b.say("hi")
+	s.nextCall().finish(long)
+	b.endsWith("hi", long)
+
+	b.run(`document.querySelector(".question").scrollIntoView()`)
+	b.say("more")
+	s.nextCall().finish("one")
+	b.endsWith("hi", long, "more", "one")
+	b.until(`Math.abs(document.querySelector("main").scrollTop) < 1`) // The column is reversed.
+	b.until(`document.activeElement.id === "text"`)
+}
+
+func TestSocketPageGetsItsAnswerAfterTheRecordHasExpired(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	call := s.begin("hi")
+	b.do(chromedp.Navigate("about:blank"))
+	call.finish("two")
+	s.untilKeysHeld(0)
+
+	// The page's clock has not advanced, so the page resends its question, and only the server prevents a call.
+	s.expireRecords()
+	b.do(chromedp.Navigate(s.page + "?chat=1"))
+	b.endsWith("hi", "one two")
+	b.hasText("#text", "")
+}
+
+func TestSocketPageOffersAnOldQuestionThatTheServerDoesNotKnow(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	b.useFakeClock()
+	s.network.Refuse(true)
+	s.network.CutAll()
+	b.say("hi")
+
+	b.jump(25 * time.Hour)
+	s.network.Refuse(false)
+	b.endsWith("hi", socketFailed)
+	b.hasText("#text", "hi")
 }
 
 func TestSocketPageOffersToResendAfterAFailureOrAnEmptyAnswer(t *testing.T) {
 	s := startSocketSite(t)
 	b := s.tab
 
-	b.setOnline(true) // Otherwise the reload would need a confirmation.
 	b.say("hi")
 	call := s.nextCall()
+	b.warnsOnClose(false) // Otherwise the reload would need a confirmation.
 	b.do(chromedp.Reload())
 	b.hasText("#status", socketWaiting)
 	close(call.words)

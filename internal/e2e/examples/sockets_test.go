@@ -178,6 +178,14 @@ func TestSocketPageDoesNotRepeatAQuickFailure(t *testing.T) {
 	b.holdEnter()
 	b.hasText("#text", "hi")
 
+	s.nextFailure.Store(&serverError)
+	b.run(`window.presses = [1, 2].map(() => new KeyboardEvent("keydown", { key: "Enter" })); // created at the same time
+		document.querySelector("#text").dispatchEvent(presses[0])`)
+	s.nextCall()
+	b.endsWith("hi", socketFailed)
+	b.run(`document.querySelector("#text").dispatchEvent(presses[1])`)
+	b.hasText("#text", "hi")
+
 	b.doubleClick("#send")
 	s.nextCall().finish("one")
 	b.shows("hi", "one")

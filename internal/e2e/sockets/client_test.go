@@ -68,10 +68,15 @@ func (c client) read() (r reply, err error) {
 func (c client) start(m message) {
 	c.t.Helper()
 	c.send(m)
-	r, err := c.read()
-	require.NoError(c.t, err)
-	require.Equal(c.t, "text", r.Kind)
-	require.Equal(c.t, m.ID, r.ID)
+	for {
+		r, err := c.read()
+		require.NoError(c.t, err)
+		require.Equal(c.t, "text", r.Kind)
+		require.Equal(c.t, m.ID, r.ID)
+		if r.Text != "" {
+			return
+		}
+	}
 }
 
 // last returns the next last reply.
