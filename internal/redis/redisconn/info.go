@@ -68,6 +68,9 @@ func (info Info) start() (earliest, latest time.Time) {
 	}
 
 	now := time.Now()
+	if uptime < 0 { // The server's clock was set back, so the server can have any age.
+		return time.Time{}, now
+	}
 	return now.Add(-uptime - time.Second), now.Add(-max(0, uptime-time.Second))
 }
 

@@ -1,20 +1,26 @@
 package recordstore
 
 import (
-	"context"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/reqlock/reqlock/internal/stores/pending"
 	"github.com/reqlock/reqlock/middleware/records"
+	"github.com/reqlock/reqlock/middleware/redislock/internal/async"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/node"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/route"
-	"github.com/reqlock/reqlock/middleware/redislock/internal/wire"
 )
 
-const maxJournal = 10_000
+const (
+	// journalTime is how long a claim is remembered. With its default settings, Redis takes a snapshot
+	// within that time.
+	journalTime = time.Hour
+
+	// These limits keep a Journal below 4 MB. Only long keys reach the second one.
+	maxEntries    = 10_000
+	maxEntryBytes = 2_500_000 // of all keys and data
+)
 
 // A Journal remembers the latest claims of this process, and stores them again if a new server
 // lacks their records. A retry then finds an unknown outcome, and does not run. Only a grace period
@@ -23,24 +29,42 @@ const maxJournal = 10_000
 // It restores no result, because the operation's own data can have been lost with the record. A
 // replay would then be a false success, or answer another message that has got the same ID.
 type Journal struct {
-	env      *node.Env
-	routers  []*route.Router // one, or the members of a quorum
-	restores pending.Queue   // not the Locker's, because they must neither delay a result nor reject new work
+	env       *node.Env
+	restorers []*restorer // one, or one for each member of a quorum
+	running   async.Group
 
 	mu      sync.Mutex
 	entries []*entry // the oldest first
+	bytes   int      // total size of entries
 }
 
+// An entry is a remembered claim.
 type entry struct {
-	records.Claim
-	key     string
-	claimed time.Time
-	dropped atomic.Bool
+	key, data string
+	fence     uint64
+	claimed   time.Time
+	keep      time.Duration
+	forgotten atomic.Bool // whether the claim was dropped, or has left the Journal
 }
 
-// NewJournal must be called before the routers are started.
+func (e *entry) size() int { return len(e.key) + len(e.data) }
+
+// lifetime returns the rest of the record's retention.
+func (e *entry) lifetime() time.Duration { return e.keep - time.Since(e.claimed) }
+
+// rememberedUntil returns the time after which the claim is no longer restored.
+func (e *entry) rememberedUntil() time.Time { return e.claimed.Add(min(e.keep, journalTime)) }
+
+// obsolete reports whether the claim must not be restored.
+func (e *entry) obsolete() bool { return e.forgotten.Load() || !time.Now().Before(e.rememberedUntil()) }
+
+// NewJournal returns the Journal of one router, or of the members of a quorum. It must be called
+// before the routers are started.
 func NewJournal(routers ...*route.Router) *Journal {
-	j := &Journal{env: routers[0].Env, routers: routers}
+	j := &Journal{env: routers[0].Env}
+	for _, router := range routers {
+		j.restorers = append(j.restorers, &restorer{router: router, running: &j.running})
+	}
 	j.env.OnNewServer = j.restore
 	return j
 }
@@ -48,44 +72,50 @@ func NewJournal(routers ...*route.Router) *Journal {
 // Remember adds a claim that the store has granted, and whose operation must not run twice.
 // The caller must call forget before it drops the claim.
 func (j *Journal) Remember(id records.ID, c records.Claim) (forget func()) {
-	e := &entry{Claim: c, key: recordKey(j.env, id), claimed: time.Now()}
-	j.mu.Lock()
-	j.entries = append(j.entries, e)
-	j.entries = j.entries[max(0, len(j.entries)-maxJournal):]
-	j.mu.Unlock()
+	e := &entry{key: recordKey(j.env, id), data: c.Data, fence: c.Fence, claimed: time.Now(), keep: c.Keep}
+	j.add(e)
 
-	for _, router := range j.routers {
-		if srv, err := router.Locate(j.env.Lifetime, e.key); err == nil {
-			srv.Watch()
-		}
+	for _, r := range j.restorers {
+		r.watch(e)
 	}
-	return func() { e.dropped.Store(true) }
+	return func() { e.forgotten.Store(true) }
 }
 
-// restore begins with the newest claims, because those are the first to be lost and to be retried.
-func (j *Journal) restore() {
+// add appends e, and removes the oldest entries if they are obsolete or exceed a limit.
+func (j *Journal) add(e *entry) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 
-	for _, e := range slices.Backward(j.entries) {
-		if time.Since(e.claimed) > node.WatchTime {
-			break
+	j.entries = append(j.entries, e)
+	j.bytes += e.size()
+
+	for len(j.entries) > 0 {
+		oldest := j.entries[0]
+		full := len(j.entries) > maxEntries || j.bytes > maxEntryBytes
+		if !full && !oldest.obsolete() {
+			return
 		}
-		for _, router := range j.routers {
-			j.restores.Add(pending.Write{Try: func() error { return j.put(router, e) }, Done: func(error) {}})
+
+		oldest.forgotten.Store(true)
+		j.bytes -= oldest.size()
+		j.entries[0] = nil // The array must not keep the entry in memory.
+		j.entries = j.entries[1:]
+	}
+}
+
+// restore starts to store the claims that the successor of srv can lack.
+func (j *Journal) restore(srv *node.Server) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+
+	for _, r := range j.restorers {
+		if r.router.Uses(srv) {
+			newestFirst := slices.Clone(j.entries) // The newest claims are the first to be lost and to be retried.
+			slices.Reverse(newestFirst)
+			r.start(srv.Name, newestFirst)
 		}
 	}
 }
 
-// put stores the claim of e for the rest of its lifetime, if its record is missing.
-func (j *Journal) put(router *route.Router, e *entry) error {
-	left := e.Keep - time.Since(e.claimed)
-	if left <= 0 || e.dropped.Load() || j.env.Closed() {
-		return nil
-	}
-
-	build := func(*node.Call) wire.Command {
-		return restoreScript.Command(e.key, repairKey(e.key), e.Fence, e.Data, keepMillis(left))
-	}
-	return router.Do(context.Background(), j.env.Timeouts.Call, &node.Call{Op: node.OpPutRecord, Key: e.key, Build: build})
-}
+// Wait waits until all restoration has stopped. The Locker's lifetime must have ended.
+func (j *Journal) Wait() { j.running.Close() }

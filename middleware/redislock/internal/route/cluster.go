@@ -293,7 +293,7 @@ func (c *cluster) retireMasters(addrs []string, heirs []*master, now time.Time) 
 		hadSlots := m.hasSlots
 		m.hasSlots = slices.Contains(addrs, addr)
 		if hadSlots && !m.hasSlots {
-			c.env.OnNewServer()
+			c.env.OnNewServer(m.Server)
 			for _, heir := range heirs {
 				heir.InheritGrace(m.Server)
 			}

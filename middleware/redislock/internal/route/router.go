@@ -56,6 +56,9 @@ func NewSingle(env *node.Env, client *redis.Client) *Router {
 	return &Router{Topology: single{node.NewServer(env, name, redisconn.FromClient(client, env.Timeouts.Step), nil)}, Env: env}
 }
 
+// Uses reports whether srv, a server of the same Locker, belongs to r and not to another member of a quorum.
+func (r *Router) Uses(srv *node.Server) bool { return r.IsCluster || r.Topology == single{srv} }
+
 // Do sends c and reports the result to the server's Health. ctx and maxWait work as in
 // [node.Server.Send]. If the server did not run the command, Do returns
 // lock.ErrUnavailable or the cause of ctx.

@@ -8,8 +8,14 @@
 
 -- include record.lua
 
-if free and tonumber(redis.call('GET', KEYS[2]) or 0) < own_fence then
-  redis.call('SET', KEYS[1], 'c' .. ARGV[1] .. ' ' .. ARGV[2], 'PX', ARGV[3])
-  return 1
+if not free then
+  return 0
 end
-return 0
+
+local repair_fence = tonumber(redis.call('GET', KEYS[2]) or '0')
+if repair_fence >= own_fence then
+  return 0
+end
+
+redis.call('SET', KEYS[1], 'c' .. ARGV[1] .. ' ' .. ARGV[2], 'PX', ARGV[3])
+return 1
