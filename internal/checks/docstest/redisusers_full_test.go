@@ -3,12 +3,14 @@
 package docstest_test
 
 import (
+	"context"
 	"net"
 	"os"
 	"os/exec"
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
@@ -18,6 +20,7 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/once"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
@@ -60,6 +63,31 @@ func TestDocumentedUserSurvivesARestartAndAFailover(t *testing.T) {
 	topology.AwaitMaster(old)
 	old.Kill()
 	work(3)
+}
+
+func TestDocumentedUserRepairsAndRestoresClaims(t *testing.T) {
+	t.Parallel()
+	user, _ := documentedUsers(t)
+	server := redistest.Start(t, user)
+	client := redis.NewClient(&redis.Options{Addr: server.Addr(), Username: "reqlock", Password: "secret"})
+	closeAfterTest(t, client, nil)
+
+	var events guardtest.Events
+	locks, err := redsynclock.New(client, redsynclock.WithObserver(events.Observe))
+	closeAfterTest(t, locks, err)
+	runner, err := once.New(locks, "jobs", time.Hour)
+	require.NoError(t, err)
+
+	_, _, err = once.Do(t.Context(), runner, "1", func(ctx context.Context) (string, error) {
+		once.MarkUnknown(ctx)
+		return "", nil
+	})
+	require.NoError(t, err)
+	require.NoError(t, runner.Resolve(t.Context(), "1", "done"))
+
+	server.Restart()
+	require.Eventually(t, func() bool { return len(guardtest.Of[lock.Degraded](&events)) > 0 }, redisPatience, redisPoll)
+	assert.ErrorContains(t, guardtest.Of[lock.Degraded](&events)[0].Err, "restored the claims of 1 operations")
 }
 
 // Other tests read the rights from the package comment, so the page must have the same ones.

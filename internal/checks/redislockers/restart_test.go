@@ -73,3 +73,13 @@ func TestClusterMasterThatKeepsItsRoleCausesAGracePeriod(t *testing.T) {
 		assert.ErrorAs(t, p.try(t.Context(), "key"), new(*lock.UnavailableError))
 	})
 }
+
+func TestClusterMasterWithANegativeUptimeIsUsed(t *testing.T) {
+	forEachKind(t, func(t *testing.T, kind string) {
+		store := bubble.NewStore(t, bubble.Shards)
+		store.SetInfo("cluster_enabled:1", "role:master", "uptime_in_seconds:-3600") // its clock was set back
+
+		p := startPod(t, kind, store.NewLink().Client())
+		assert.NoError(t, p.try(t.Context(), "key"))
+	})
+}
