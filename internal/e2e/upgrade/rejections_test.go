@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"strings"
 	"testing"
 	"time"
 
@@ -18,8 +19,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-// TestOldAndNewPodsRejectTheSameDuplicates covers the records that reject a duplicate, and those that
-// only a new pod stores.
+// TestOldAndNewPodsRejectTheSameDuplicates covers the records that reject a duplicate.
 func TestOldAndNewPodsRejectTheSameDuplicates(t *testing.T) {
 	current, err := os.Executable()
 	require.NoError(t, err)
@@ -33,6 +33,7 @@ func TestOldAndNewPodsRejectTheSameDuplicates(t *testing.T) {
 
 			click := request{path: "/click/large", body: `{"amount":5}`}
 			testLargeSuccess(t, s, newPod, oldPod, click)
+			testLargeSuccess(t, s, oldPod, newPod, request{path: "/click/larger", body: click.body})
 			testLargeSuccess(t, s, newPod, oldPod, withIdempotencyKey(click, "old"))
 			testLargeSuccess(t, s, oldPod, newPod, withIdempotencyKey(click, "new"))
 
@@ -44,17 +45,62 @@ func TestOldAndNewPodsRejectTheSameDuplicates(t *testing.T) {
 	}
 }
 
+func TestOldPodRefusesAndRepairsARestoredClaim(t *testing.T) {
+	current, err := os.Executable()
+	require.NoError(t, err)
+	old, _ := buildPod(t, releasetest.Previous)
+
+	for _, setup := range redisLockers {
+		t.Run(setup, func(t *testing.T) {
+			t.Parallel()
+			s := startService(t, setup, current, old)
+			payment := withIdempotencyKey(request{path: "/payments/order", body: `{"amount":5}`}, "first")
+			job := request{path: "/once/job"}
+			s.execute(t, s.first, payment, `{"paid":5}`)
+			s.execute(t, s.first, job, "done")
+
+			s.redis.Restart()
+			s.await(t, "the new pod restores both claims", func() bool { return len(s.redis.Keys("*:replay:*")) == 2 })
+			paymentRecord := s.redis.Keys("*order}:replay:*")[0]
+			_, oldPod := s.startPods() // These pods have no grace period.
+
+			// A claim counts as running for a few seconds if its result can still arrive.
+			s.awaitFinalResponse(t, oldPod, job, func(resp response) bool { return resp.status == http.StatusGone })
+			s.awaitFinalResponse(t, oldPod, payment, func(resp response) bool { return strings.Contains(resp.body, "outcome_unknown") })
+
+			s.finished(t, send(t, oldPod, request{path: "/repair/once/job"}), http.StatusOK)
+			s.execute(t, oldPod, job, "done")
+
+			key, operation, _ := strings.Cut(strings.TrimPrefix(paymentRecord, "reqlock:{"), "}:replay:")
+			s.finished(t, send(t, oldPod, request{path: "/repair/payments/" + key + "/" + operation}), http.StatusOK)
+			s.finished(t, send(t, oldPod, payment), http.StatusCreated)
+		})
+	}
+}
+
+// awaitFinalResponse repeats r while it gets 409, until isFinal accepts the response. No handler may run.
+func (s *service) awaitFinalResponse(t *testing.T, pod string, r request, isFinal func(response) bool) {
+	t.Helper()
+	deadline := time.Now().Add(timeout)
+	for {
+		resp := s.ended(t, send(t, pod, r))
+		if isFinal(resp) {
+			return
+		}
+		require.Equal(t, http.StatusConflict, resp.status, resp.body)
+		require.True(t, time.Now().Before(deadline), resp.body)
+		time.Sleep(100 * time.Millisecond)
+	}
+}
+
 func testLargeSuccess(t *testing.T, s *service, from, to string, r request) {
 	s.execute(t, from, r, sitetest.Noise(1_500_000))
 	s.requireRejected(t, to, r, "response_too_large")
 }
 
-// testPrefixedHeader sends a retry to an old pod whose outer middleware copies X-Idempotency-Key.
 func testPrefixedHeader(t *testing.T, s *service, newPod, oldPod string) {
 	payment := request{path: "/payments/prefixed", body: `{"amount":5}`, header: http.Header{"X-Idempotency-Key": {"a"}}}
 	original := s.execute(t, newPod, payment, `{"paid":5}`)
-
-	payment.header = http.Header{"X-Idempotency-Key": {"a"}, "Idempotency-Key": {"a"}}
 	assertSameResponse(t, original, s.finished(t, send(t, oldPod, payment), http.StatusCreated))
 }
 
