@@ -64,6 +64,6 @@
 //     provider, use [WithRepeatable]. The provider must remember that ID for as long as the message
 //     can arrive again. Stripe can forget it after a day.
 //
-// If the store loses a record, or the record expires, the function runs again. See
+// If a record expires, the function runs again. It can also run again if the store loses the record. See
 // https://github.com/reqlock/reqlock/blob/main/docs/reference/once.md.
 package once
