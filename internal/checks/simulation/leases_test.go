@@ -60,7 +60,7 @@ func (s *simulation) watchLease(r *run, key string, ended <-chan struct{}) {
 		token, left := s.storedLock(key)
 		if token == "" || token != first {
 			s.locked(func() {
-				mayBeLost := s.restarted.After(r.started.Add(-ttl)) // a local hand-off passes on a lost lease
+				mayBeLost := s.latestRestart(time.Now()).After(r.started.Add(-ttl)) // a local hand-off passes on a lost lease
 				if r.holding(key) && !mayBeLost {
 					s.violation("%v holds the key %s, but the store's token has changed from %q to %q", r, key, first, token)
 				}
