@@ -44,7 +44,7 @@ func run() error {
 	rdb := redis.NewClient(options)
 	defer rdb.Close()
 
-	locks, err := redislock.New(rdb) // Only this Locker shares a running answer between processes.
+	locks, err := redislock.New(rdb) // It is the faster Redis Locker, and serves waiting requests in order.
 	if err != nil {
 		return err
 	}

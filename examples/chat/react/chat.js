@@ -21,6 +21,7 @@ export function textOf({ parts }) {
 export function openChat(id, { headers, onStatus, onHistory, onDelivery }) {
   const api = `/chats/${encodeURIComponent(id)}`;
   const client = createClient({ streamURL: `${api}/stream`, stopURL: `${api}/stop`, headers, onStatus, fetch: fetchAttempt });
+  const watcher = createClient({ streamURL: `${api}/stream`, headers }); // With client, a Stop would also end what isAnswering finds.
   /** @type {DefaultChatTransport<UIMessage<{ note?: string }>>} A note says why an answer is incomplete. */
   const transport = new DefaultChatTransport({
     api: `${api}/messages`,
@@ -39,6 +40,7 @@ export function openChat(id, { headers, onStatus, onHistory, onDelivery }) {
   });
   const chat = new Chat({ id, transport });
   let connection = new AbortController();
+  let loading = new AbortController(); // the requests of loadHistory since the last Stop
   let background = new AbortController(); // the latest request of peekHistory
 
   /** @param {string} url @param {RequestInit} init */
@@ -75,6 +77,9 @@ export function openChat(id, { headers, onStatus, onHistory, onDelivery }) {
     return fetchHistory(background.signal).catch(() => []);
   }
 
+  /** isAnswering reports whether an answer is running. Like peekHistory, it works in the background. */
+  const isAnswering = () => watcher.resume({ signal: background.signal }).then(Boolean, () => false);
+
   /** @param {SavedMessage[]} messages */
   function showHistory(messages) {
     chat.messages = messages.map(({ id, role, text, note }) => ({ id, role, metadata: { note }, parts: [{ type: "text", text }] }));
@@ -82,14 +87,22 @@ export function openChat(id, { headers, onStatus, onHistory, onDelivery }) {
   }
 
   async function loadHistory() {
-    showHistory(await fetchHistory(connection.signal));
+    showHistory(await fetchHistory(AbortSignal.any([connection.signal, loading.signal])));
   }
 
   async function load() {
+    background.abort();
     await loadHistory();
     await chat.resumeStream();
   }
 
-  const stop = () => Promise.all([chat.stop(), client.stop()]); // chat.stop alone would only disconnect.
-  return { chat, connect, stop, load, peekHistory, showHistory };
+  /** stop reports whether the server has interrupted an answer. */
+  async function stop() {
+    loading.abort();
+    loading = new AbortController();
+    const [, stopped] = await Promise.all([chat.stop(), client.stop()]); // chat.stop alone would only disconnect.
+    return stopped;
+  }
+
+  return { chat, connect, stop, load, fetchHistory, peekHistory, isAnswering, showHistory };
 }
