@@ -16,6 +16,7 @@ export class Message {
   #client;
   #openTurns; // earlier turns whose questions are joined to this one
   #stopped = false;
+  #stopNote = "stopped in this tab"; // until the server confirms the Stop
   #attempts = 0;
   #note = "waiting for the lock or the model…"; // shown while the connection works
 
@@ -35,7 +36,7 @@ export class Message {
       const state = err.code === "network" ? "disconnected" : "failed";
       const omitted = !this.#stopped && !hasAnswer(this.turn) && mayRejectAgain(err);
       if (omitted) this.#omitOpenTurns();
-      this.#update({ state, omitted, note: this.#stopped ? "stopped" : explain(err) });
+      this.#update({ state, omitted, note: this.#stopped ? this.#stopNote : explain(err) });
     }
   }
 
@@ -91,9 +92,11 @@ export class Message {
     this.#stopped = true;
     try {
       await this.#client.stop();
+      this.#stopNote = "stopped";
     } catch {
-      this.#update({ note: "stopped in this tab; the server may still finish the answer" });
+      this.#stopNote = "stopped in this tab; the server may still finish the answer";
     }
+    this.#update({ note: this.#stopNote });
   }
 
   // omitOpenTurns omits the other questions of a rejected message, because each of them can be the cause.

@@ -40,6 +40,20 @@ func TestPageChats(t *testing.T) {
 	b.until(`document.querySelector(".assistant p").textContent.includes("message 1 of")`)
 }
 
+func TestPageKeepsTypedTextUntilItIsSent(t *testing.T) {
+	parallel(t)
+	p := startPod(t, "-model-delay", "0")
+	b := openPage(t, p)
+	b.do(chromedp.SendKeys(chromedp.CSS("#text"), "hi"))
+	b.load(p)
+	b.until(`document.querySelector("#text").value === "hi"`)
+
+	b.click("#send")
+	b.load(p)
+	assert.Equal(t, []string{"hi"}, b.texts(".user p"))
+	b.until(`document.querySelector("#text").value === ""`)
+}
+
 func TestPageSendsPastedTextUnchanged(t *testing.T) {
 	parallel(t)
 	b := openPage(t, startPod(t, "-model-delay", "0"))
@@ -183,6 +197,17 @@ func TestPageStopsLocallyIfTheStopRequestFails(t *testing.T) {
 	b.until(statusIs + `"leader: answering…"`)
 	b.do(chromedp.Click(chromedp.CSS("#stop")))
 	b.until(statusIs + `"stopped in this tab; the server may still finish the answer"`)
+}
+
+func TestPageDoesNotClaimAStopThatHasNotArrived(t *testing.T) {
+	parallel(t)
+	p := startPod(t, "-model-delay", "1h")
+	b := openPage(t, p)
+	b.say("hello")
+	b.until(statusIs + `"leader: answering…"`)
+	p.killAndKeepPort(t)
+	b.click("#stop")
+	b.until(statusIs + `"stopped in this tab" && !document.querySelector("#send").disabled`)
 }
 
 func TestPageShowsQuotaErrors(t *testing.T) {

@@ -1,6 +1,7 @@
 package chatserver
 
 import (
+	"context"
 	"fmt"
 	"net/http"
 	"strconv"
@@ -8,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/chromedp/cdproto/cdp"
+	cdppage "github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -343,6 +346,21 @@ func TestChatIsAnsweredDuringTheFlood(t *testing.T) {
 }
 
 // The model never ends its answers here, so the figures cannot depend on the model's speed.
+func TestLabelsFitTheirBarsWithLargeTextOnAPhone(t *testing.T) {
+	parallel(t)
+	b := openTab(t)
+	b.do(chromedp.EmulateViewport(360, 640), chromedp.Func(func(ctx context.Context, target *chromedp.Target) error {
+		_, err := cdp.Call(ctx, target, cdppage.SetFontSizes, cdppage.SetFontSizesParams{FontSizes: &cdppage.FontSizes{Standard: 32}})
+		return err
+	}))
+	b.load(startPod(t, "-model-delay", "1h"))
+
+	b.click("[data-race=twice]")
+	b.until(lanesAre(guarded, "[data-state=answering]", 2))
+	b.until(`[...document.querySelectorAll("#with .answer")].every((e) => e.scrollWidth <= e.clientWidth && e.scrollHeight <= e.clientHeight)`)
+	b.until(`document.documentElement.scrollWidth <= innerWidth`)
+}
+
 func TestFirstSceneShowsBothSidesOnAPhone(t *testing.T) {
 	parallel(t)
 	b := openTab(t)
