@@ -273,7 +273,10 @@ func TestAlternatingServersOfAProxyCauseNoRepeatedRestoration(t *testing.T) {
 }
 
 func TestPodPingsOnlyForAnHourAfterAnUnrepeatableClaim(t *testing.T) {
-	forEachDeployment(t, func(t *testing.T, d *deployment) {
+	forEachKind(t, func(t *testing.T, kind string) {
+		d := &deployment{store: bubble.NewStore(t, bubble.Single)}
+		d.worker = startServiceWithoutChat(t, kind, d.store.NewLink().Client()) // A chat's subscription has its own PINGs.
+
 		require.Equal(t, ran, d.worker.attempt(webhook, "1"))
 		require.Equal(t, ran, d.worker.attempt(unkeyed, "1"))
 		time.Sleep(5 * time.Minute)

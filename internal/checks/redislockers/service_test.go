@@ -64,10 +64,27 @@ type service struct {
 	runner   *once.Runner
 }
 
+var (
+	user  = keyfuncs.Const("ann")
+	quiet = middleware.WithObserver(func(context.Context, lock.Event) {})
+)
+
 func startService(t *testing.T, kind string, clients ...redis.UniversalClient) *service {
+	s := startServiceWithoutChat(t, kind, clients...)
+	if isQuorum := len(clients) > 1; isQuorum { // It has no store for a chat's streams.
+		return s
+	}
+
+	guard, err := preset.Chat(s.locks, preset.ChatConfig{User: user, Session: keyfuncs.Path}, quiet)
+	require.NoError(t, err)
+	s.guards[chat] = guard
+	s.features = unrepeatable
+	return s
+}
+
+func startServiceWithoutChat(t *testing.T, kind string, clients ...redis.UniversalClient) *service {
 	s := &service{pod: startPod(t, kind, clients...), kind: kind, guards: make(map[feature]*middleware.Guard)}
-	user := keyfuncs.Const("ann")
-	quiet := middleware.WithObserver(func(context.Context, lock.Event) {})
+	s.features = []feature{payment, keyed, job}
 	recorder, err := replay.For(s.locks, retention, replay.WithUnkeyed(retention))
 	require.NoError(t, err)
 
@@ -76,14 +93,6 @@ func startService(t *testing.T, kind string, clients ...redis.UniversalClient) *
 	s.guards[keyed], err = middleware.NewGuard(s.locks, keyfuncs.Path, middleware.WithReplay(recorder), quiet)
 	require.NoError(t, err)
 	s.guards[unkeyed] = s.guards[keyed]
-
-	if isQuorum := len(clients) > 1; isQuorum { // It has no store for a chat's streams.
-		s.features = []feature{payment, keyed, job}
-	} else {
-		s.features = unrepeatable
-		s.guards[chat], err = preset.Chat(s.locks, preset.ChatConfig{User: user, Session: keyfuncs.Path}, quiet)
-		require.NoError(t, err)
-	}
 
 	verify := func(*http.Request, []byte) error { return nil }
 	s.guards[webhook], err = preset.Webhook(s.locks, preset.WebhookConfig{Source: "shop", EventID: keyfuncs.Path, Verify: verify}, quiet)
