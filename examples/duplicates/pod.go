@@ -68,7 +68,7 @@ func joinReplayResume(mux *http.ServeMux, locks *redislock.Locker, chat http.Han
 // startPod starts an HTTP server on loopback with its own Redis client and Locker.
 func startPod(s setup, redisAddr, modelURL string) (url string, stop func() error, err error) {
 	client := redis.NewClient(&redis.Options{Addr: redisAddr})
-	locks, err := redislock.New(client) // Only this Locker shares a running answer between processes.
+	locks, err := redislock.New(client)
 	if err != nil {
 		return "", nil, errors.Join(err, client.Close())
 	}
