@@ -48,6 +48,11 @@ func (srv *Server) Watch(until time.Time) {
 func (srv *Server) ping() {
 	defer srv.watcher.scheduleNext()
 
+	// The breaker's probes find a new server too. A PING could use up a late connection, which requests need.
+	if probing := srv.Breaker.Open.IsSet() || srv.down.Load(); probing {
+		return
+	}
+
 	ctx, cancel := lag.WithTimeout(context.Background(), srv.env.Timeouts.Call)
 	defer cancel()
 	pingErr := srv.restarts.client.Ping(ctx).Err() // A failure closes the connection.
