@@ -58,6 +58,7 @@ var stacks = []stack{
 	{name: "Beego, own middleware", mount: onBeego(returnAtCancellation), pooled: true, flushes: true},
 	{name: "chi, TimeoutHandler", mount: onChi(timeoutHandler)},
 	{name: "chi, own middleware", mount: onChi(returnAtCancellation), flushes: true},
+	{name: "chi, own middleware around a subrouter", mount: onChiSubrouter, flushes: true},
 	{name: "negroni, own middleware", mount: onNegroni, flushes: true},
 	{name: "ServeMux, own middleware", mount: onServeMux, flushes: true},
 }
@@ -235,14 +236,27 @@ func plainHandler(handle func(exchange), order func(*http.Request) string) http.
 
 func lastSegment(r *http.Request) string { return path.Base(r.URL.Path) }
 
+func chiOrder(r *http.Request) string { return chi.URLParam(r, "order") }
+
 func onChi(timeout wrapper) func(shop) http.Handler {
-	order := func(r *http.Request) string { return chi.URLParam(r, "order") }
 	return func(s shop) http.Handler {
 		router := chi.NewRouter()
-		router.With(timeout, httplock.Wrap(s.guard)).Post("/pay/{order}", plainHandler(s.pay, order))
-		router.Post("/account/{order}", plainHandler(s.account, order))
+		router.With(timeout, httplock.Wrap(s.guard)).Post("/pay/{order}", plainHandler(s.pay, chiOrder))
+		router.Post("/account/{order}", plainHandler(s.account, chiOrder))
 		return router
 	}
+}
+
+func onChiSubrouter(s shop) http.Handler {
+	payments := chi.NewRouter()
+	payments.With(httplock.Wrap(s.guard)).Post("/{order}", plainHandler(s.pay, chiOrder))
+	accounts := chi.NewRouter()
+	accounts.Post("/{order}", plainHandler(s.account, chiOrder))
+
+	router := chi.NewRouter()
+	router.Mount("/pay", returnAtCancellation(payments))
+	router.Mount("/account", accounts)
+	return router
 }
 
 func onServeMux(s shop) http.Handler {

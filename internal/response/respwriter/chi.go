@@ -33,31 +33,46 @@ func (l *Loan) TakeBack() {
 	}
 }
 
-// copyChiRoute searches the ancestors of ctx, because only an import of chi would give it the key. It returns
-// nil if chi has taken the original on this goroutine. callsChi alone can also mean a subrouter.
-func copyChiRoute(ctx context.Context, callsChi bool) *chiRoute {
+// copyChiRoute returns nil if ctx has no routing context, or if chi has taken that context from its pool
+// on the goroutine of s. It also does so if ctx has ended, because chi can be resetting the original.
+func copyChiRoute(ctx context.Context, s stack) *chiRoute {
+	routed, key := findChiContext(ctx)
+	if routed == nil || ctx.Err() != nil {
+		return nil
+	}
+	original, ok := routed.Value(key).(chiContext)
+	pointer := reflect.ValueOf(original)
+	if !ok || pointer.Type().String() != "*chi.Context" || pointer.IsNil() {
+		return nil // A subrequest hides the context, so that chi routes it again.
+	}
+
+	// s.callsChi alone can also mean a subrouter behind the middleware.
+	patterns := pointer.Elem().FieldByName("RoutePatterns")
+	routedHere := patterns.Kind() == reflect.Slice && patterns.Len() <= s.chiRoutings
+	noTimeoutSince := routed.Done() == ctx.Done()
+	if s.callsChi && routedHere && noTimeoutSince {
+		return nil
+	}
+
+	route := reflect.New(pointer.Type().Elem())
+	route.Elem().Set(pointer.Elem())
+	cloneSlices(route.Elem())
+	return &chiRoute{key: key, original: original, copy: route.Interface().(chiContext)}
+}
+
+// findChiContext returns the nearest ancestor of ctx that has chi's key, and that key. Only an import of
+// chi would give it the key without a search.
+func findChiContext(ctx context.Context) (routed context.Context, key any) {
 	for v := reflect.Indirect(reflect.ValueOf(ctx)); v.Kind() == reflect.Struct; v = parentContext(v) {
 		if v.Type().String() != "context.valueCtx" {
 			continue
 		}
-		original, ok := writable(v.FieldByName("val")).Interface().(chiContext)
-		pointer := reflect.ValueOf(original)
-		if !ok || pointer.Type().String() != "*chi.Context" || pointer.IsNil() {
-			continue
-		}
-		routed := writable(v).Addr().Interface().(context.Context)
-		noTimeoutSince := routed.Done() == ctx.Done()
-		if callsChi && noTimeoutSince {
-			return nil
-		}
-
-		route := reflect.New(pointer.Type().Elem())
-		route.Elem().Set(pointer.Elem())
-		cloneSlices(route.Elem())
 		key := writable(v.FieldByName("key")).Interface()
-		return &chiRoute{key: key, original: original, copy: route.Interface().(chiContext)}
+		if reflect.TypeOf(key).String() == "*chi.contextKey" {
+			return writable(v).Addr().Interface().(context.Context), key
+		}
 	}
-	return nil
+	return nil, nil
 }
 
 // parentContext returns the struct of the first context in v, or the zero Value.

@@ -30,6 +30,7 @@ type stack struct {
 	awaited         bool // whether middleware that waits for the handler has started it
 	buffers         bool // whether one of bufferingTimeouts has started it
 	callsChi        bool // whether a router of chi was called on it
+	chiRoutings     int  // number of chi's routers that have matched a pattern on it
 	callsRouter     bool // whether a pooling router was called on it, and so keeps its Context
 	continuesRouter bool // whether such a router was called on another goroutine
 }
@@ -50,6 +51,9 @@ func readStack() (s stack) {
 			s.buffers = true
 		case strings.Contains(f.Function, "go-chi/chi"):
 			s.callsChi = strings.HasSuffix(f.Function, "Mux).ServeHTTP")
+			if strings.HasSuffix(f.Function, "Mux).routeHTTP") {
+				s.chiRoutings++
+			}
 		case containsAny(f.Function, poolingRouters), containsAny(f.File, poolingRouters):
 			s.callsRouter = containsAny(f.Function, routerEntries)
 			s.continuesRouter = !s.callsRouter

@@ -54,7 +54,7 @@ func Borrow(w http.ResponseWriter, r *http.Request) Loan {
 
 	// Except under gin, one adapter can hold the middleware and the guard, and then continue the router's chain.
 	outerRouter := router != "" && !s.callsRouter
-	l := Loan{ctx: r.Context(), server: server, route: copyChiRoute(r.Context(), s.callsChi)}
+	l := Loan{ctx: r.Context(), server: server, route: copyChiRoute(r.Context(), s)}
 	l.InRouter = s.continuesRouter || (outerRouter && !isGin)
 	l.Unknown = l.InRouter || outerRouter || !s.buffers
 	l.endsAtDisconnect = s.buffers && r.ProtoMajor == 3
