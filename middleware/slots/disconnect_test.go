@@ -25,7 +25,7 @@ func TestDisconnectDuringALongWaitCancelsTheHandler(t *testing.T) {
 	detaches := options{middleware.WithDetach(time.Minute)}
 
 	for name, tt := range map[string]struct {
-		outer, inner            options
+		outer, inner, innermost options
 		leaves, free, cancelled time.Duration
 	}{
 		"in the wait":          {leaves: 2 * s, free: 5 * s, cancelled: 2 * s},
@@ -35,6 +35,7 @@ func TestDisconnectDuringALongWaitCancelsTheHandler(t *testing.T) {
 		"after the wait":       {leaves: 6 * s, free: 5 * s, cancelled: 6*s + time.Minute},
 		"WithDetach":           {outer: detaches, leaves: 2 * s, free: 5 * s, cancelled: 2*s + time.Minute},
 		"inside a plain guard": {inner: detaches, leaves: 2 * s, free: 5 * s, cancelled: 2*s + time.Minute},
+		"between plain guards": {inner: detaches, innermost: options{}, leaves: 2 * s, free: 5 * s, cancelled: 2*s + time.Minute},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -50,10 +51,13 @@ func TestDisconnectDuringALongWaitCancelsTheHandler(t *testing.T) {
 					}
 					<-r.Context().Done()
 				})
-				if tt.inner != nil {
-					h = httplock.New(locks, keyfuncs.Const("inner"), tt.inner...)(h)
+				if tt.innermost != nil {
+					h = httplock.New(locks, keyfuncs.Const("stock"), tt.innermost...)(h)
 				}
-				h = httplock.New(locks, keyfuncs.Const("outer"), tt.outer...)(h)
+				if tt.inner != nil {
+					h = httplock.New(locks, keyfuncs.Const("order"), tt.inner...)(h)
+				}
+				h = httplock.New(locks, keyfuncs.Const("order"), tt.outer...)(h)
 
 				start := time.Now()
 				client, disconnect := context.WithCancel(t.Context())
