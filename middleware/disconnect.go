@@ -38,8 +38,9 @@ import (
 // queue for good. Pass a limit if your handler charges before such a wait.
 //
 // Abandoned handlers still load your database. If clients retry while it is slow, and each attempt
-// repeats its write, the database may not recover. Limit the handlers with [WithSlots] and a short
-// wait, use preset.DoubleClick, or pass 0 if the write is safe to cut.
+// repeats its write, the database may not recover. Limit the handlers with [WithSlots] and a wait
+// below the clients' timeout, or use preset.DoubleClick. If the write is safe to cut, a limit of 0
+// also helps, unless clients retry many times.
 //
 // With a limit of 0, a disconnect cancels the handler's context immediately, as without a guard. Pass 0
 // for a long poll, and wherever a disconnect must stop slow work that does not stream.
