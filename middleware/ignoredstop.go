@@ -58,9 +58,16 @@ func (w *cancelWatch) add(ctx context.Context, s *scope) {
 	if w.handlers == nil {
 		w.handlers = make(map[*scope]watchedHandler)
 	}
+	if onFakeClock(handler.started) { // If the shared timer of another bubble touched ctx, the process would crash.
+		handler.unwatch = context.AfterFunc(ctx, func() { w.noteCancelled(s) })
+	} else {
+		w.schedule()
+	}
 	w.handlers[s] = handler
-	w.schedule()
 }
+
+// onFakeClock reports whether now comes from a bubble of testing/synctest, which has no monotonic clock.
+func onFakeClock(now time.Time) bool { return now == now.Round(0) }
 
 // remove undoes add. It returns the time since the handler's context was cancelled, or 0.
 func (w *cancelWatch) remove(s *scope) time.Duration {
