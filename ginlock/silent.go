@@ -2,7 +2,10 @@ package ginlock
 
 import (
 	"context"
+	"maps"
+	"net/http"
 	"reflect"
+	"slices"
 	"time"
 
 	"github.com/gin-gonic/gin"
@@ -11,8 +14,9 @@ import (
 )
 
 // succeededSilently reports whether the handlers have written nothing, and have left no failure that outer
-// middleware could still report. The client then gets gin's default status. ctx is the handlers' context.
-func (h *handlers) succeededSilently(ctx context.Context) bool {
+// middleware could still report. The client then gets gin's default status. ctx is the handlers' context, and
+// header is a copy of the response's header from before their start.
+func (h *handlers) succeededSilently(ctx context.Context, header http.Header) bool {
 	if h.shared.Written() || h.shared.statusSet {
 		return false
 	}
@@ -20,9 +24,10 @@ func (h *handlers) succeededSilently(ctx context.Context) bool {
 		return false
 	}
 
-	// Handlers can also pass a failure in the request's context, or in gin's values.
+	// Handlers can also pass a failure in a header, in the request's context, or in gin's values.
+	sameHeader := maps.EqualFunc(h.shared.Header(), header, slices.Equal)
 	sameRequest := h.c.Request == h.given.request && same(h.c.Request.Context(), h.given.ctx)
-	return sameRequest && h.valuesUnchanged()
+	return sameHeader && sameRequest && h.valuesUnchanged()
 }
 
 // valuesUnchanged reports whether the handlers have certainly changed no value of gin's Context.

@@ -66,6 +66,7 @@ func TestWebhookThatLeavesAFailureToOuterMiddlewareRunsAgain(t *testing.T) {
 	}{
 		"error":             {"ok", func(c *gin.Context) { _ = c.Error(failure) }},
 		"abort":             {"ok", (*gin.Context).Abort},
+		"header":            {"ok", func(c *gin.Context) { c.Header("X-Error", "database") }},
 		"new value":         {"ok", func(c *gin.Context) { c.Set("code", 500) }},
 		"changed value":     {"ok", func(c *gin.Context) { c.Set("result", "failed") }},
 		"deleted value":     {"ok", func(c *gin.Context) { delete(c.Keys, "result") }},

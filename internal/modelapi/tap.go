@@ -50,6 +50,7 @@ type Tap struct {
 
 	outer  *Tap        // Tap of an outer guard, or nil
 	failed atomic.Bool // set by NoteFailure of this Tap or an inner one
+	begun  atomic.Bool // whether the response has been flushed
 
 	ended  bool
 	result Result
@@ -60,6 +61,9 @@ type tapKey struct{}
 // WithTap returns a context with a new Tap for one response.
 func WithTap(ctx context.Context) context.Context {
 	outer, _ := ctx.Value(tapKey{}).(*Tap)
+	if outer != nil && outer.begun.Load() { // The handler makes a request of its own.
+		outer = nil
+	}
 	return context.WithValue(ctx, tapKey{}, &Tap{outer: outer})
 }
 
@@ -238,6 +242,7 @@ func (t *Tap) ReadFrom(src io.Reader) (int64, error) {
 func (t *Tap) FlushError() error {
 	t.commit(http.StatusOK)
 	t.flushed = true
+	t.begun.Store(true)
 	return t.Passthrough.FlushError()
 }
 
