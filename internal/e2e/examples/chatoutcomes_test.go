@@ -76,6 +76,40 @@ func TestChatPagesClaimOnlyWhatHasHappened(t *testing.T) {
 			b.hasText("#error", stopUnconfirmed)
 			b.hasText("#text", "more")
 		},
+		"Stop while a reloaded page waits for the history": func(t *testing.T, s *site, b tab) {
+			b.until(ready)
+			call := begin(s, s.open("1"))
+
+			var isDown atomic.Bool
+			isDown.Store(true)
+			s.routes.HandleFunc("/chats/1/messages", func(w http.ResponseWriter, r *http.Request) {
+				if isDown.Load() {
+					w.WriteHeader(http.StatusServiceUnavailable)
+					return
+				}
+				proxyTo(s.pods[0]).ServeHTTP(w, r)
+			})
+			b.say("more")
+			b.hasText("#status", "Waiting for the server…")
+			b.do(chromedp.Reload())
+			b.hasText("#status", "Waiting for the server…")
+			b.doubleClick("#stop") // The page knows no answer, so it sends no Stop.
+
+			isDown.Store(false)
+			b.shows("hi", "one ")
+			b.hasText("#text", "more")
+			call.finish("two")
+			b.until(ready)
+		},
+		"New chat with a full storage": func(t *testing.T, s *site, b tab) {
+			b.until(ready)
+			b.run(`Storage.prototype.setItem = () => { throw new DOMException("full", "QuotaExceededError") }`)
+			b.do(chromedp.Click(chromedp.CSS("#new")))
+			s.until(func() bool { // Polling inside the page would fail during the navigation.
+				moved, _ := chromedp.Run(b.ctx, chromedp.Evaluate[bool](`location.search !== "?chat=1"`))
+				return moved
+			})
+		},
 		"the retry of a message that another tab has stopped": func(t *testing.T, s *site, b tab) {
 			b.say("hi")
 			s.nextCall()
