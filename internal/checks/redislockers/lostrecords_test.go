@@ -15,6 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/alicebob/miniredis/v2/server"
 	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -182,10 +183,7 @@ func TestFailoverThatLosesNothingChangesNothing(t *testing.T) {
 
 func TestRestorationUndoesNoRepair(t *testing.T) {
 	forEachDeployment(t, func(t *testing.T, d *deployment) {
-		require.Equal(t, ran, d.worker.attemptWith(job, "1", func(ctx context.Context) error {
-			once.MarkUnknown(ctx)
-			return nil
-		}))
+		require.Equal(t, ran, d.worker.attemptWith(job, "1", markUnknown))
 		operator := d.newPod()
 		require.NoError(t, operator.runner.AllowRetry(t.Context(), "1"))
 		time.Sleep(10 * time.Minute) // longer than the tombstone of the record
@@ -210,6 +208,66 @@ func TestRestorationUndoesNoRepair(t *testing.T) {
 		d.link.Cut()
 		time.Sleep(restoreTime)
 		assert.Equal(t, unknown, operator.retry(job, "1"))
+	})
+}
+
+func markUnknown(ctx context.Context) error {
+	once.MarkUnknown(ctx)
+	return nil
+}
+
+func TestRestorationUndoesNoRepairByARunnerWithAShortRetention(t *testing.T) {
+	forEachDeployment(t, func(t *testing.T, d *deployment) {
+		require.Equal(t, ran, d.worker.attemptWith(job, "1", markUnknown))
+		operator, err := once.New(d.newPod().locks, d.worker.kind, time.Minute)
+		require.NoError(t, err)
+		require.NoError(t, operator.AllowRetry(t.Context(), "1"))
+		time.Sleep(10 * time.Minute)
+
+		d.promote("replica")
+		d.link.Cut()
+		time.Sleep(restoreTime)
+
+		assert.Equal(t, ran, d.worker.attempt(job, "1"))
+	})
+}
+
+func TestRestoredClaimOfAnEarlierAttemptKeepsTheResultOfTheRetry(t *testing.T) {
+	forEachDeployment(t, func(t *testing.T, d *deployment) {
+		require.Equal(t, ran, d.worker.attemptWith(job, "1", markUnknown))
+		link := d.store.NewLink()
+		other := startService(t, d.worker.kind, link.Client())
+		require.NoError(t, other.runner.AllowRetry(t.Context(), "1"))
+
+		require.Equal(t, ran, other.attemptWith(job, "1", func(context.Context) error {
+			link.Refuse() // so that the worker restores its claim first
+			link.Cut()
+			d.crash()
+			link.Resume()
+			time.Sleep(restoreTime)
+			return nil
+		}))
+
+		assert.Equal(t, replayed, other.retry(job, "1"))
+	})
+}
+
+func TestRecordThatAMajorityStillHasCausesNoWarning(t *testing.T) {
+	forEachKind(t, func(t *testing.T, kind string) {
+		store := bubble.NewStore(t, bubble.Quorum)
+		link := store.NewLink()
+		worker := startService(t, kind, link.Clients()...)
+		time.Sleep(time.Minute)
+		require.Equal(t, ran, worker.attempt(job, "1"))
+		synctest.Wait()
+
+		store.Servers[0].FlushAll()
+		store.SetInfo("run_id:new", "uptime_in_seconds:86400")
+		link.To(0).Cut()
+		time.Sleep(restoreTime)
+
+		assert.NotEmpty(t, store.Servers[0].Keys())
+		assert.Empty(t, worker.restored())
 	})
 }
 
@@ -290,6 +348,29 @@ func TestPodPingsOnlyForAnHourAfterAnUnrepeatableClaim(t *testing.T) {
 
 		time.Sleep(55 * time.Minute)
 		assert.Zero(t, d.commandsIn(time.Minute))
+	})
+}
+
+// After a refusal, the breaker probes only every five seconds, until a write succeeds.
+func TestIdlePodKeepsPingingAfterARefusedWrite(t *testing.T) {
+	forEachDeployment(t, func(t *testing.T, d *deployment) {
+		require.Equal(t, ran, d.worker.attempt(payment, "1"))
+		var pings atomic.Int32
+		d.store.Servers[0].Server().SetPreHook(func(peer *server.Peer, command string, _ ...string) (handled bool) {
+			if command == "PING" {
+				pings.Add(1)
+			}
+			isScript := strings.HasPrefix(command, "EVAL")
+			if isScript {
+				peer.WriteError("NOREPLICAS Not enough good replicas to write.")
+			}
+			return isScript
+		})
+
+		require.NotEqual(t, ran, d.worker.attempt(payment, "2"))
+		pings.Store(0)
+		time.Sleep(time.Minute)
+		assert.GreaterOrEqual(t, pings.Load(), int32(29))
 	})
 }
 

@@ -49,7 +49,9 @@ func (srv *Server) ping() {
 	defer srv.watcher.scheduleNext()
 
 	// The breaker's probes find a new server too. A PING could use up a late connection, which requests need.
-	if probing := srv.Breaker.Open.IsSet() || srv.down.Load(); probing {
+	// A server that only refuses writes gets rare probes, so it still needs the PING.
+	unreachable := srv.down.Load() && !srv.refuses()
+	if srv.Breaker.Open.IsSet() || unreachable {
 		return
 	}
 

@@ -44,7 +44,8 @@ type entry struct {
 	fence     uint64
 	claimed   time.Time
 	keep      time.Duration
-	forgotten atomic.Bool // whether the claim was dropped, or has left the Journal
+	forgotten atomic.Bool  // whether the claim was dropped, or has left the Journal
+	misses    atomic.Int64 // number of times that a server has lacked the record
 }
 
 func (e *entry) size() int { return len(e.key) + len(e.data) }
@@ -63,7 +64,7 @@ func (e *entry) obsolete() bool { return e.forgotten.Load() || !time.Now().Befor
 func NewJournal(routers ...*route.Router) *Journal {
 	j := &Journal{env: routers[0].Env}
 	for _, router := range routers {
-		j.restorers = append(j.restorers, &restorer{router: router, running: &j.running})
+		j.restorers = append(j.restorers, &restorer{router: router, running: &j.running, majority: int64(len(routers)/2 + 1)})
 	}
 	j.env.OnNewServer = j.restore
 	return j

@@ -21,8 +21,9 @@ const restoreBatch = 32
 // there is work. It does not use the Locker's queue of failed writes, because a backlog there
 // delays results and rejects new work.
 type restorer struct {
-	router  *route.Router
-	running *async.Group
+	router   *route.Router
+	running  *async.Group
+	majority int64 // number of servers that must lack a record before it counts as lost
 
 	mu     sync.Mutex
 	next   *restoration // the restoration that must replace the current one, or nil
@@ -125,7 +126,10 @@ func (r *restorer) put(e *entry) (missing bool, err error) {
 	}
 
 	c.Server.Watch(e.rememberedUntil()) // A Cluster's new master can crash too.
-	return isWritten(c.Reply), nil
+	if !isWritten(c.Reply) {
+		return false, nil
+	}
+	return e.misses.Add(1) >= r.majority, nil
 }
 
 // watch makes the process notice a restart of the server that has the record of e.

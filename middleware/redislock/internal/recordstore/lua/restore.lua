@@ -8,7 +8,9 @@
 
 -- include record.lua
 
-if not free then
+-- Another process can have restored the claim of an earlier attempt, which would reject the caller's result.
+local has_older_claim = claimed and stored_fence < own_fence
+if not free and not has_older_claim then
   return 0
 end
 
