@@ -48,9 +48,9 @@ type Tap struct {
 	bare    *jsonBody  // reader of JSON that is declared as events, or nil
 	scratch []byte     // buffer of WriteString
 
-	outer  *Tap        // Tap of an outer guard, or nil
+	outer  *Tap        // Tap of an outer guard on the same response, or nil
+	header http.Header // header of the handler's writer, which identifies the response
 	failed atomic.Bool // set by NoteFailure of this Tap or an inner one
-	begun  atomic.Bool // whether the response has been flushed
 
 	ended  bool
 	result Result
@@ -61,10 +61,16 @@ type tapKey struct{}
 // WithTap returns a context with a new Tap for one response.
 func WithTap(ctx context.Context) context.Context {
 	outer, _ := ctx.Value(tapKey{}).(*Tap)
-	if outer != nil && outer.begun.Load() { // The handler makes a request of its own.
-		outer = nil
-	}
 	return context.WithValue(ctx, tapKey{}, &Tap{outer: outer})
+}
+
+// SetResponse receives the headers of the guard's client and of its handler, before that handler runs. If an
+// outer handler has called the guard with a writer of its own, t passes no failure to the outer Tap.
+func (t *Tap) SetResponse(client, handler http.Header) {
+	t.header = handler
+	if t.outer != nil && !respwriter.SameHeader(t.outer.header, client) {
+		t.outer = nil
+	}
 }
 
 // TapFrom returns the Tap of ctx. Outside a guard, it returns a new Tap.
@@ -242,7 +248,6 @@ func (t *Tap) ReadFrom(src io.Reader) (int64, error) {
 func (t *Tap) FlushError() error {
 	t.commit(http.StatusOK)
 	t.flushed = true
-	t.begun.Store(true)
 	return t.Passthrough.FlushError()
 }
 
