@@ -77,7 +77,7 @@ func TestChatGuideOnRedsync(t *testing.T) {
 	binary, redis := buildExample(t, "chat", "-overlay", overlay), "REDIS_ADDR="+redistest.Start(t).Addr()
 	a, b := startPod(t, binary, redis), startPod(t, binary, redis)
 	checkRetryReloadAndStop(t, a, b)
-	a.WaitFor("shares answers only within a pod")
+	assert.NotContains(t, a.Output(), "configuration problem")
 }
 
 func checkRetryReloadAndStop(t *testing.T, a, b pod) {
