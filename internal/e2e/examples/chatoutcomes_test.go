@@ -207,6 +207,7 @@ func TestChatPageKeepsTextThatIsTypedBeforeItsScript(t *testing.T) {
 	b.run(`location.reload()`)
 	s.until(requested.Load)
 	b.until(`document.querySelector("#send")?.disabled === true`)
+	b.until(`document.activeElement.id === "text"`) // Otherwise Chromium can log that it has blocked the autofocus.
 	b.typeOn("and more")
 	sendScript()
 	b.until(ready)
