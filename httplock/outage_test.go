@@ -14,7 +14,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
@@ -40,7 +39,7 @@ func (s *service) load(perSecond, keys int) *load {
 
 	post := func(key string, replies *[]reply) {
 		l.mu.Lock()
-		start := base.Ptr(time.Now())
+		start := new(time.Now())
 		l.running[start] = true
 		l.mu.Unlock()
 		a := s.post(client, key)

@@ -20,7 +20,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
 )
@@ -112,7 +111,7 @@ func TestAbsentBodyIsMissing(t *testing.T) {
 
 func assertTooLarge(t *testing.T, err error, limit int64) {
 	t.Helper()
-	tooLarge, ok := base.As[*http.MaxBytesError](err)
+	tooLarge, ok := errors.AsType[*http.MaxBytesError](err)
 	require.True(t, ok, "%v", err)
 	assert.Equal(t, limit, tooLarge.Limit)
 	assert.False(t, isClientError(err))
@@ -164,7 +163,7 @@ func TestOuterMaxBytesReaderLimitsTheBody(t *testing.T) {
 
 	got, err := io.ReadAll(r.Body)
 	assert.Equal(t, chat[:10], string(got))
-	_, ok := base.As[*http.MaxBytesError](err)
+	_, ok := errors.AsType[*http.MaxBytesError](err)
 	assert.True(t, ok)
 }
 

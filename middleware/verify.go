@@ -1,6 +1,7 @@
 package middleware
 
 import (
+	"errors"
 	"net/http"
 
 	"github.com/reqlock/reqlock/internal/base"
@@ -53,7 +54,7 @@ func (req *request) checkEventID(err error) {
 		return
 	}
 
-	if denied, ok := base.As[*DeniedError](err); ok && denied.Denial.Reason == NoKey {
+	if denied, ok := errors.AsType[*DeniedError](err); ok && denied.Denial.Reason == NoKey {
 		req.guard.problems.Report(req.r.Context(), noEventID, denied.Denial.Err)
 	}
 }

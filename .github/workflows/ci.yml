@@ -22,7 +22,7 @@ jobs:
         part: [static, library, e2e] # full_parts in scripts/test
     container:
       # scripts/test installs its servers from Debian's packages.
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       # The tests run their binaries from /dev/shm, and need an init process to reap killed servers.
       options: --init --tmpfs /dev/shm:rw,exec,size=5g
     steps:
@@ -32,7 +32,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
       - name: Trust the checkout, which belongs to another user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Find Go's version and caches
@@ -59,7 +59,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        go: ["1.25", "1"] # the oldest supported Go, and the newest release
+        go: ["1.27", "1"] # the oldest supported Go, and the newest release
     container:
       image: golang:${{ matrix.go }}-bookworm
       options: --init --tmpfs /dev/shm:rw,exec,size=5g

@@ -48,25 +48,11 @@ func TrySend[T any](ch chan<- T, v T) {
 	}
 }
 
-// As returns the first error of type T in err's tree. It replaces errors.AsType, which needs Go 1.26.
-func As[T error](err error) (T, bool) {
-	if err == nil { // This path does not allocate.
-		var zero T
-		return zero, false
-	}
-	var target T
-	ok := errors.As(err, &target)
-	return target, ok
-}
-
 // Is reports whether err's tree contains an error of type T.
 func Is[T error](err error) bool {
-	_, ok := As[T](err)
+	_, ok := errors.AsType[T](err)
 	return ok
 }
-
-// Ptr returns a pointer to a copy of v. It replaces new(v), which needs Go 1.26.
-func Ptr[T any](v T) *T { return &v }
 
 // IsNil reports whether value is nil. It also detects a nil pointer inside an interface, which a
 // failed constructor returns.

@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
@@ -108,7 +107,7 @@ type leaderFinder struct {
 
 func (l leaderFinder) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
 	lease, err := l.Locker.Acquire(ctx, key, o)
-	if _, same := base.As[*lock.SameError](err); same {
+	if _, same := errors.AsType[*lock.SameError](err); same {
 		l.found()
 	}
 	return lease, err

@@ -2,6 +2,7 @@ package join_test
 
 import (
 	"bufio"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -12,7 +13,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -227,7 +227,7 @@ func TestBodyReadErrorReachesTheHandler(t *testing.T) {
 		c.do(func(w http.ResponseWriter, r *http.Request) {
 			got, err := io.ReadAll(r.Body)
 			assert.Equal(t, "too ", string(got))
-			_, ok := base.As[*http.MaxBytesError](err)
+			_, ok := errors.AsType[*http.MaxBytesError](err)
 			assert.True(t, ok, "%v", err)
 			w.WriteHeader(http.StatusRequestEntityTooLarge)
 		})

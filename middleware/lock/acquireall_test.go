@@ -10,7 +10,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
@@ -69,7 +68,7 @@ func TestAcquireAllHoldsNothingIfOneKeyIsBusy(t *testing.T) {
 		require.ErrorContains(t, err, " of 3: ")
 		require.NotContains(t, err.Error(), fmt.Sprintf("%q", busy)) // keys can contain personal data
 		require.Nil(t, leases)
-		busyErr, ok := base.As[*lock.BusyError](err)
+		busyErr, ok := errors.AsType[*lock.BusyError](err)
 		require.True(t, ok)
 		require.Equal(t, 1, busyErr.Ahead)
 
@@ -137,7 +136,7 @@ func TestAcquireAllAppliesWorkAndInterruptToEachKey(t *testing.T) {
 		context.AfterFunc(first.Context(), func() { _ = first.Release(t.Context()) })
 
 		_, err = lock.AcquireAll(t.Context(), locks, keys, lock.Options{Wait: time.Minute, Work: "work", Interrupt: true})
-		same, ok := base.As[*lock.SameError](err)
+		same, ok := errors.AsType[*lock.SameError](err)
 		require.True(t, ok, "%v", err)
 		require.ErrorIs(t, context.Cause(first.Context()), lock.ErrInterrupted)
 		require.NoError(t, second.Context().Err())

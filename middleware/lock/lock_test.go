@@ -10,7 +10,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -115,7 +114,7 @@ func TestBusyError(t *testing.T) {
 		require.ErrorIs(t, wrapped, tt.is)
 		require.NotErrorIs(t, wrapped, tt.other)
 		require.EqualError(t, &tt.err, tt.text)
-		got, ok := base.As[*lock.BusyError](wrapped)
+		got, ok := errors.AsType[*lock.BusyError](wrapped)
 		require.True(t, ok)
 		require.Equal(t, tt.err.Ahead, got.Ahead)
 	}
@@ -128,7 +127,7 @@ func TestUnavailableError(t *testing.T) {
 	require.ErrorIs(t, err, inner)
 	require.NotErrorIs(t, err, lock.ErrBusy)
 	require.EqualError(t, err, "wrapped: redis: connection refused: lock: backend unavailable (for another 2s)")
-	got, ok := base.As[*lock.UnavailableError](err)
+	got, ok := errors.AsType[*lock.UnavailableError](err)
 	require.True(t, ok)
 	require.Equal(t, 2*time.Second, got.After)
 }

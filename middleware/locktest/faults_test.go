@@ -2,6 +2,7 @@ package locktest_test
 
 import (
 	"context"
+	"errors"
 	"os"
 	"os/exec"
 	"strings"
@@ -12,7 +13,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/middleware/locktest"
 )
@@ -151,7 +151,7 @@ func TestSuiteDetectsEachFault(t *testing.T) {
 		t.Run(f.fault+" – "+f.detectedBy, func(t *testing.T) {
 			t.Parallel()
 			r := runSuite(t.Context(), f.fault, f.detectedBy)
-			exit, failed := base.As[*exec.ExitError](r.err)
+			exit, failed := errors.AsType[*exec.ExitError](r.err)
 			require.True(t, failed, "the case did not fail: %v\n%s", r.err, r.out)
 			assert.Equal(t, caseFailed, exit.ExitCode(), r.out)
 		})

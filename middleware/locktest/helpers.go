@@ -74,7 +74,7 @@ func requireDenied(t *testing.T, lease lock.Lease, err, want error) {
 		require.NotErrorIs(t, err, context.DeadlineExceeded)
 	}
 
-	busy, ok := base.As[*lock.BusyError](err)
+	busy, ok := errors.AsType[*lock.BusyError](err)
 	require.Equal(t, errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrQueueFull), ok, "the error must be a *lock.BusyError exactly if it matches ErrBusy or ErrQueueFull")
 	if ok {
 		require.GreaterOrEqual(t, busy.Ahead, 1)

@@ -1,12 +1,12 @@
 package locktest
 
 import (
+	"errors"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -69,7 +69,7 @@ func tryNeitherQueuesNorOvertakes(t *testing.T, f Fixture) {
 // requireAhead checks BusyError.Ahead, which is exact if the holder is in the same process.
 func requireAhead(t *testing.T, err error, want int) {
 	t.Helper()
-	busy, ok := base.As[*lock.BusyError](err)
+	busy, ok := errors.AsType[*lock.BusyError](err)
 	require.True(t, ok)
 	require.Equal(t, want, busy.Ahead, "Ahead must count the holder and the earlier waiters")
 }

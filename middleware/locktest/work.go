@@ -2,12 +2,12 @@ package locktest
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -31,7 +31,7 @@ func enqueueWithWork(ctx context.Context, t *testing.T, l lock.Locker, key strin
 	results = acquireAsync(ctx, l, key, o)
 	for deadline := time.Now().Add(eventTimeout); time.Now().Before(deadline); time.Sleep(time.Millisecond) {
 		lease, err := l.Acquire(t.Context(), key, lock.Options{TTL: shortTTL, Work: o.Work, Except: o.Except})
-		if same, ok := base.As[*lock.SameError](err); ok {
+		if same, ok := errors.AsType[*lock.SameError](err); ok {
 			return results, same.Run
 		}
 		requireDenied(t, lease, err, lock.ErrBusy)
@@ -62,7 +62,7 @@ func requireSame(t *testing.T, l lock.Locker, key string, o lock.Options) (run s
 func sameRun(t *testing.T, res result) string {
 	t.Helper()
 	require.Nil(t, res.lease, "Acquire returned a lease")
-	same, ok := base.As[*lock.SameError](res.err)
+	same, ok := errors.AsType[*lock.SameError](res.err)
 	require.True(t, ok, "not a *lock.SameError: %v", res.err)
 	require.NotEmpty(t, same.Run)
 	require.ErrorIs(t, res.err, lock.ErrBusy)
@@ -87,7 +87,7 @@ func awaitBusyNotSame(t *testing.T, l lock.Locker, key string, o lock.Options) {
 	require.Eventually(t, func() bool {
 		lease, err := l.Acquire(t.Context(), key, o)
 		require.Nil(t, lease)
-		_, same := base.As[*lock.SameError](err)
+		_, same := errors.AsType[*lock.SameError](err)
 		return !same
 	}, margin, time.Millisecond)
 	requireBusyNotSame(t, l, key, o)

@@ -2,6 +2,7 @@ package memlock_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"runtime"
 	"testing"
@@ -11,7 +12,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/inspecttest"
@@ -189,7 +189,7 @@ func TestRejectedCallDoesNotInterrupt(t *testing.T) {
 			tt.o.Interrupt = true
 			r := <-acquire(tt.ctx, l, tt.o)
 			require.ErrorIs(t, r.err, tt.want)
-			_, same := base.As[*lock.SameError](r.err)
+			_, same := errors.AsType[*lock.SameError](r.err)
 			require.Equal(t, tt.want == lock.ErrBusy && tt.o.Work != "", same)
 		}
 
@@ -211,7 +211,7 @@ func TestRunNamesAreUniqueAcrossLockers(t *testing.T) {
 			results := []<-chan result{acquire(t.Context(), l, o)}
 			for range 5 {
 				_, err := l.Acquire(t.Context(), "key", o)
-				same, ok := base.As[*lock.SameError](err)
+				same, ok := errors.AsType[*lock.SameError](err)
 				require.True(t, ok)
 				require.False(t, seen[same.Run])
 				seen[same.Run] = true

@@ -14,7 +14,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/pgtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
@@ -272,7 +271,7 @@ func TestRepair(t *testing.T) {
 		requireRefused := func(id string, want records.State) {
 			requireState(id, want)
 			for _, err := range []error{operator.Resolve(ctx, id, "forced"), operator.AllowRetry(ctx, id)} {
-				refused, _ := base.As[*records.StateError](err)
+				refused, _ := errors.AsType[*records.StateError](err)
 				require.Equal(t, &records.StateError{State: want}, refused)
 			}
 		}

@@ -11,7 +11,6 @@ import (
 	"github.com/jackc/pgx/v5"
 	"golang.org/x/sync/singleflight"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/middleware/records"
 )
 
@@ -197,7 +196,7 @@ type schemaName struct {
 func newSchemaName(db *database, c config) *schemaName {
 	s := &schemaName{db: db}
 	if c.schema != "" {
-		s.quoted.Store(base.Ptr(pgx.Identifier{c.schema}.Sanitize()))
+		s.quoted.Store(new(pgx.Identifier{c.schema}.Sanitize()))
 	}
 	return s
 }

@@ -10,7 +10,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/reservations"
 	"github.com/reqlock/reqlock/middleware"
 )
@@ -90,7 +89,7 @@ const maxRetryAfter = 59 * time.Second
 
 // denied converts an [ExceededError] into the response for the client.
 func (p *plan) denied(err error) error {
-	e, ok := base.As[*ExceededError](err)
+	e, ok := errors.AsType[*ExceededError](err)
 	if !ok {
 		return err
 	}

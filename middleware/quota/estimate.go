@@ -114,7 +114,7 @@ func (s *spending) setPrice(r *http.Request, e Estimate) error {
 	}
 
 	err := s.plan.setModel(model, unambiguous)
-	denied, isDenial := base.As[*middleware.DeniedError](err)
+	denied, isDenial := errors.AsType[*middleware.DeniedError](err)
 	if !isDenial || model != "" {
 		return err
 	}
@@ -125,7 +125,7 @@ func (s *spending) setPrice(r *http.Request, e Estimate) error {
 		return nil
 	}
 
-	if cause, ok := base.As[reqbody.FormatError](checkReadable(r)); ok {
+	if cause, ok := errors.AsType[reqbody.FormatError](checkReadable(r)); ok {
 		denied.Denial.Detail = "the request's model cannot be read: " + cause.Error()
 	}
 	return denied

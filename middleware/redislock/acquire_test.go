@@ -14,7 +14,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -261,7 +260,7 @@ func TestSameWorkErrorIdentifiesTheRun(t *testing.T) {
 		for _, l := range []*redislock.Locker{local, remote} {
 			for _, wait := range []time.Duration{0, time.Second} {
 				_, err := l.Acquire(t.Context(), "key", lock.Options{Work: work, Wait: wait})
-				same, ok := base.As[*lock.SameError](err)
+				same, ok := errors.AsType[*lock.SameError](err)
 				require.True(t, ok, "%v", err)
 				run = cmp.Or(run, same.Run)
 				require.Equal(t, run, same.Run, "every call must get the same name")

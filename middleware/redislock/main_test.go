@@ -17,7 +17,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/redis/redisconn"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
@@ -299,7 +298,7 @@ func awaitAhead(t *testing.T, l *redislock.Locker, n int) {
 	t.Helper()
 	require.Eventually(t, func() bool {
 		_, err := l.Acquire(t.Context(), "key", lock.Options{})
-		busy, ok := base.As[*lock.BusyError](err)
+		busy, ok := errors.AsType[*lock.BusyError](err)
 		return ok && busy.Ahead == n
 	}, patience, time.Millisecond)
 }

@@ -16,7 +16,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware"
 )
@@ -45,7 +44,7 @@ func (r restriction) start(t *testing.T) (server *redistest.Server, client func(
 			return filteredConn{conn, r}, err
 		}
 	}
-	return server, func() *redis.Client { return newClient(t, base.Ptr(o)) }
+	return server, func() *redis.Client { return newClient(t, new(o)) }
 }
 
 func (r restriction) pair(t *testing.T) pair {

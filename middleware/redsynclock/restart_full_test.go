@@ -17,7 +17,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -130,7 +129,7 @@ func lockAfterOutage(t *testing.T, l lock.Locker, key string) (grace time.Durati
 	t.Helper()
 	require.Eventually(t, func() bool {
 		err := lockOnce(t, l, key)
-		if known, ok := base.As[*lock.UnavailableError](err); ok {
+		if known, ok := errors.AsType[*lock.UnavailableError](err); ok {
 			grace = known.After
 		}
 		return err == nil || grace > 0

@@ -16,7 +16,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/keyfuncs"
@@ -107,7 +106,7 @@ func TestRepairRefusesRunningAndFinishedHandlers(t *testing.T) {
 	s := newRepairSite(t, memlock.New(), "order-42")
 	var id string
 	requireRefused := func(want records.State) {
-		refused, _ := base.As[*records.StateError](s.recorder.AllowRetry(t.Context(), s.locks, s.key, id))
+		refused, _ := errors.AsType[*records.StateError](s.recorder.AllowRetry(t.Context(), s.locks, s.key, id))
 		require.Equal(t, &records.StateError{State: want}, refused)
 	}
 

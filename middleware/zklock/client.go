@@ -93,7 +93,7 @@ func (cl *client) Printf(format string, args ...any) {
 	if format == "authentication failed: %s" {
 		format = "no session: %s" // the driver means the handshake, not the credentials
 	}
-	cl.problem.Store(base.Ptr(fmt.Sprintf(format, args...)))
+	cl.problem.Store(new(fmt.Sprintf(format, args...)))
 }
 
 // noReply returns the error for a call that has timed out.

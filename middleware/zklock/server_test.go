@@ -19,7 +19,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/inspecttest"
@@ -108,7 +107,7 @@ type tappedConn struct {
 
 func (c *tappedConn) Write(p []byte) (int, error) {
 	if c.onWrite(p) {
-		c.doomed.Store(base.Ptr([4]byte(p[4:8])))
+		c.doomed.Store(new([4]byte(p[4:8])))
 	}
 	return c.Conn.Write(p)
 }

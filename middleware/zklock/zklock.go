@@ -84,7 +84,7 @@ func New(servers []string, opts ...Option) (*Locker, error) {
 // majority of the ensemble is reachable.
 func (l *Locker) Acquire(ctx context.Context, key string, o lock.Options) (lock.Lease, error) {
 	lease, err := l.core.Acquire(ctx, key, o)
-	if _, busy := base.As[*lock.BusyError](err); !busy {
+	if _, busy := errors.AsType[*lock.BusyError](err); !busy {
 		return lease, err
 	}
 	// A caller behind a holder of this process has sent nothing so far.

@@ -146,7 +146,7 @@ func (w *Wait) Again(ctx context.Context, stage Stage, err error) bool {
 		limit = 0 // In a long outage, new requests do not start to wait.
 	}
 	left := w.timeLeft(limit)
-	if known, ok := base.As[*lock.UnavailableError](err); ok && known.After > left {
+	if known, ok := errors.AsType[*lock.UnavailableError](err); ok && known.After > left {
 		return false
 	}
 
@@ -154,7 +154,7 @@ func (w *Wait) Again(ctx context.Context, stage Stage, err error) bool {
 	if !mayRepeat {
 		return false
 	}
-	t.failed.Store(base.Ptr(time.Now())) // the request can hold a lock, so the aftermath starts only now
+	t.failed.Store(new(time.Now())) // the request can hold a lock, so the aftermath starts only now
 	return true
 }
 

@@ -12,7 +12,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/lockcore/turn"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
@@ -42,7 +41,7 @@ func enter(ctx context.Context, q *turn.Queue[string, int], value int, wait time
 func requireDenied(t *testing.T, err, want error, ahead int) {
 	t.Helper()
 	require.ErrorIs(t, err, want)
-	busy, ok := base.As[*lock.BusyError](err)
+	busy, ok := errors.AsType[*lock.BusyError](err)
 	require.True(t, ok)
 	require.Equal(t, ahead, busy.Ahead)
 }

@@ -126,7 +126,7 @@ func (e DialError) Is(target error) bool {
 // IsLocalDialError reports whether a dial has failed because of DNS, or because the process has no
 // free file descriptor. Such an error says nothing about the server or the open connections.
 func IsLocalDialError(err error) bool {
-	dial, ok := base.As[DialError](err)
+	dial, ok := errors.AsType[DialError](err)
 	return ok && (base.Is[*net.DNSError](dial.Err) || errors.Is(dial.Err, syscall.EMFILE))
 }
 
@@ -151,7 +151,7 @@ func (c failedConn) SyscallConn() (syscall.RawConn, error) { return nil, DialErr
 
 // IsClosed reports whether err means that an open connection was closed or reset.
 func IsClosed(err error) bool {
-	netErr, isNetErr := base.As[net.Error](err)
+	netErr, isNetErr := errors.AsType[net.Error](err)
 	broken := errors.Is(err, io.EOF) || (isNetErr && !netErr.Timeout())
 	return broken && !base.Is[DialError](err)
 }

@@ -33,7 +33,7 @@ var errFull error = DialError{fullError{"max number of clients reached"}}
 
 // IsServerFull reports whether err means that the server has refused a connection because of maxclients.
 func IsServerFull(err error) bool {
-	dial, ok := base.As[DialError](err)
+	dial, ok := errors.AsType[DialError](err)
 	return ok && base.Is[fullError](dial.Err)
 }
 
@@ -96,7 +96,7 @@ func (cs *Connections) noteAccepted(p *pool) {
 
 // closedDuringHandshake reports whether the server has accepted a TCP connection and then closed it.
 func closedDuringHandshake(err error) bool {
-	if failed, ok := base.As[*net.OpError](err); ok && failed.Op == "dial" {
+	if failed, ok := errors.AsType[*net.OpError](err); ok && failed.Op == "dial" {
 		return false
 	}
 	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
@@ -105,7 +105,7 @@ func closedDuringHandshake(err error) bool {
 // errorReplyDuringHandshake reports whether the server has sent an error in the clear instead of its
 // TLS handshake, as a full Dragonfly does. err has only the first five bytes of that reply.
 func errorReplyDuringHandshake(err error) bool {
-	record, ok := base.As[tls.RecordHeaderError](err)
+	record, ok := errors.AsType[tls.RecordHeaderError](err)
 	return ok && string(record.RecordHeader[:]) == "-ERR "
 }
 

@@ -18,7 +18,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/guard/memlimit"
 	"github.com/reqlock/reqlock/internal/response/blocks"
 	"github.com/reqlock/reqlock/internal/response/transcript"
@@ -264,7 +263,7 @@ func TestDisconnectFailsWritesUnlessTheTeeIsDetached(t *testing.T) {
 				require.Equal(t, detached, c.Unsent)
 				require.Equal(t, !detached, c.Failed)
 				if detached {
-					require.Equal(t, base.Ptr(bodyOf("a few more", 0, 2, 6, 10)).Blocks(), c.Body.Blocks())
+					require.Equal(t, new(bodyOf("a few more", 0, 2, 6, 10)).Blocks(), c.Body.Blocks())
 				}
 			})
 		})

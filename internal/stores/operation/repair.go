@@ -35,7 +35,7 @@ type Repair struct {
 // State returns the state of the operation.
 func (r Repair) State(ctx context.Context) (records.State, error) {
 	err := r.whileUnknown(ctx, func(*records.Record, uint64) error { return nil })
-	if other, ok := base.As[*records.StateError](err); ok {
+	if other, ok := errors.AsType[*records.StateError](err); ok {
 		return other.State, nil
 	}
 	if err != nil {
