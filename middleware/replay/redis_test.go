@@ -192,6 +192,37 @@ func TestFallbackRunsRequestsWithoutRecordingThem(t *testing.T) {
 	require.Eventually(t, func() bool { a := s.get(key("k")); return a.replayed() && a.Text == "run 1 of " }, patience, 10*time.Millisecond)
 }
 
+func TestRetryThatFindsAClaimDoesNotRunOnTheFallback(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		links := []*bubble.Link{store.NewLink(), store.NewLink()}
+		var pods []*site
+		for _, link := range links {
+			pods = append(pods, serve(t, setup{
+				locks:   sitetest.OpenLinkedLocks(t, link),
+				guard:   []middleware.Option{middleware.WithFallback(memlock.New())},
+				handler: func(http.ResponseWriter, *http.Request) { time.Sleep(3 * time.Second) },
+			}))
+		}
+		pods[1].get(key("earlier"))
+		go pods[0].send(key("k"))
+		time.Sleep(time.Second)
+
+		// Redis restarts with the claim, but without the lock, and begins its grace period.
+		for _, name := range store.Servers[0].Keys() {
+			if strings.HasSuffix(name, ":lock") {
+				store.Servers[0].Del(name)
+			}
+		}
+		store.SetInfo("run_id:restarted", "uptime_in_seconds:0")
+		links[1].Cut()
+		time.Sleep(time.Second)
+
+		requireDenied(t, pods[1].get(key("k")), http.StatusConflict, middleware.InProgress, false)
+		pods[1].requireRuns(1)
+	})
+}
+
 func TestUnrecordedHandlerIsCancelledOnDisconnect(t *testing.T) {
 	for _, joined := range []bool{false, true} {
 		t.Run(fmt.Sprintf("join=%v", joined), func(t *testing.T) {
