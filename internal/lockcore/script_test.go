@@ -115,7 +115,7 @@ func (s *script) call(ctx context.Context, method string, c lockcore.Claim) erro
 	if r.arrived {
 		ctx = context.WithoutCancel(ctx)
 	}
-	if r.after > 0 { // Concurrent timers that are already due crash the race detector of Go 1.26.
+	if r.after > 0 {
 		base.Sleep(ctx, r.after)
 	}
 	if ctx.Err() != nil {

@@ -110,13 +110,7 @@ func (h *listHolder) Value(key any) any {
 			return held.Hold{Lease: lease, Granted: lease, Released: &h.list.released}
 		}
 	}
-
-	// context.Cause asks for the context that has the cause. Before Go 1.26, it does not call Err first.
-	value := h.Context.Value(key)
-	if _, mayHaveCause := value.(context.Context); mayHaveCause {
-		h.checkLeases()
-	}
-	return value
+	return h.Context.Value(key)
 }
 
 // checkLeases shows the end of a lease immediately, without waiting for the goroutine of AfterFunc.

@@ -18,17 +18,12 @@ const (
 	reqlock = "github.com/reqlock/reqlock"
 )
 
-func TestInstallingByTheReadmeBuildsAndRaisesNoVersion(t *testing.T) {
+func TestInstallingByTheReadmeBuildsAndRaisesNeitherGoNorGin(t *testing.T) {
 	publish(t)
 	for name, tt := range map[string]struct{ modules, sources []string }{
 		"new module": {sources: []string{root + "/examples/quickstart/main.go"}},
 		"with gin": {
-			modules: []string{
-				"github.com/gin-gonic/gin v1.10.0",
-				"github.com/go-redsync/redsync/v4 v4.13.0",
-				"github.com/prometheus/client_golang v1.20.5",
-				"go.opentelemetry.io/otel v1.32.0",
-			},
+			modules: []string{"github.com/gin-gonic/gin v1.10.0"},
 			sources: []string{root + "/examples/quickstart/main.go", "testdata/imports.go"},
 		},
 		"without gin": {modules: []string{"github.com/imroc/req/v3 v3.56.0"}, sources: []string{"testdata/client/main.go"}},
@@ -40,7 +35,7 @@ func TestInstallingByTheReadmeBuildsAndRaisesNoVersion(t *testing.T) {
 			}
 
 			runGo(t, dir, "build", "-o", os.DevNull)
-			for _, module := range append(tt.modules, "go 1.25.0") {
+			for _, module := range append(tt.modules, "go 1.27.0") {
 				path, _, _ := strings.Cut(module, " ")
 				assert.Equal(t, module, runGo(t, dir, "list", "-m", path))
 			}
@@ -75,12 +70,12 @@ func publish(t *testing.T) {
 	t.Setenv("GOPROXY", "file://"+proxy+","+runGo(t, ".", "env", "GOPROXY"))
 }
 
-// newModule creates a module for Go 1.25 that requires the modules, and can import this checkout.
+// newModule creates a module for Go 1.27 that requires the modules, and can import this checkout.
 func newModule(t *testing.T, modules, sources []string) (dir string) {
 	dir = t.TempDir()
 	checkout, err := filepath.Abs(root)
 	require.NoError(t, err)
-	goMod := fmt.Sprintf("module shop\ngo 1.25.0\nrequire (\n%s\n)\nreplace %s => %q\n",
+	goMod := fmt.Sprintf("module shop\ngo 1.27.0\nrequire (\n%s\n)\nreplace %s => %q\n",
 		strings.Join(modules, "\n"), reqlock, checkout)
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "go.mod"), []byte(goMod), 0o600))
 

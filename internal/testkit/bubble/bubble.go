@@ -30,19 +30,14 @@ import (
 	"time"
 )
 
-// testVariable is the environment variable that is set while [Test] runs.
-const testVariable = "REQLOCK_BUBBLE"
-
 // Test runs f in a new bubble, like [synctest.Test]. The test fails if a goroutine of the bubble
 // still exists a minute after f and its clean-up functions have returned.
 //
-// Neither t nor its parents may call t.Parallel. go-redis keeps timers in a process-wide sync.Pool,
-// and the HTTP/2 server of Go 1.25 keeps channels in one. The process crashes if such a timer or channel
-// is used outside its bubble, so Test empties the pools before and after f.
+// Neither t nor its parents may call t.Parallel. go-redis keeps timers in a process-wide sync.Pool.
+// The process crashes if such a timer is used outside its bubble, so Test empties the pools before and after f.
 func Test(t *testing.T, f func(t *testing.T)) {
 	t.Helper()
-	t.Setenv(testVariable, t.Name()) // panics in a parallel test
-	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(maxProcs))
+	t.Setenv("REQLOCK_BUBBLE", t.Name()) // panics in a parallel test
 	// miniredis allocates a Lua interpreter for each script, and a test has a small heap.
 	defer debug.SetGCPercent(debug.SetGCPercent(800))
 	emptyPools()

@@ -6,7 +6,6 @@ import (
 	"context"
 	"io"
 	"net/http"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -140,26 +139,5 @@ func TestServeCancelsTheHandlerWhenItsClientLeaves(t *testing.T) {
 		_, err := client.Get("http://pod/")
 		assert.Error(t, err)
 		assert.Equal(t, time.Second, (<-cancelled).Sub(start))
-	})
-}
-
-// On several processors, this test crashes the race detector of Go 1.26.
-func TestGoroutinesCanStartTimersThatAreAlreadyDue(t *testing.T) {
-	const goroutines, rounds, timers = 8, 200, 50
-	bubble.Test(t, func(t *testing.T) {
-		var fired atomic.Int64
-
-		for range rounds {
-			for range goroutines {
-				go func() {
-					for range timers {
-						<-time.After(0)
-					}
-					time.AfterFunc(time.Second, func() { fired.Add(1) })
-				}()
-			}
-			time.Sleep(time.Minute)
-		}
-		assert.EqualValues(t, rounds*goroutines, fired.Load())
 	})
 }

@@ -4,7 +4,6 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
-	"os"
 	"sync"
 	"testing"
 )
@@ -21,14 +20,9 @@ func Serve(t *testing.T, srv *http.Server) (*http.Client, *Link) {
 
 // StartServer starts s until the test ends, with TLS if s.EnableHTTP2 is set. Inside a bubble, s uses
 // in-memory connections, and only s.Client can reach it. Outside, s listens on loopback.
-// A bubble with an HTTP/2 server must come from [Test].
 func StartServer(t testing.TB, s *httptest.Server) {
 	var link *Link
 	if inBubble() {
-		if s.EnableHTTP2 && os.Getenv(testVariable) == "" {
-			t.Fatal("bubble: use bubble.Test, because an HTTP/2 server in a plain synctest.Test crashes on Go 1.25")
-		}
-
 		ln := &listener{conns: make(chan net.Conn), closed: make(chan struct{})}
 		_ = s.Listener.Close()
 		s.Listener, link = ln, newLink(t.(*testing.T), ln.add)
