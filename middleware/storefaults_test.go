@@ -33,8 +33,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/slots"
 )
 
-// TestOverloadOrOutage runs the rows of the table in docs/contributing/architecture.md that have an idle
-// pod. The test of the same name in internal/e2e/stalls adds pauses, load, PostgreSQL and ZooKeeper.
+// TestOverloadOrOutage checks that an idle pod keeps its leases on a slow store, and treats a silent store as
+// an outage. The test of the same name in internal/e2e/stalls adds pauses, load, PostgreSQL and ZooKeeper.
 func TestOverloadOrOutage(t *testing.T) {
 	for _, locker := range []string{"redislock", "redsynclock"} {
 		for _, topology := range bubble.Topologies {

@@ -50,7 +50,7 @@ var noEventID = degrade.Problem{
 // checkEventID warns if a webhook's key function has found no ID. err is the error of classify. The request
 // has passed verify, so a stranger cannot cause the warning.
 func (req *request) checkEventID(err error) {
-	if !req.guard.preset.PerKey || req.key != "" {
+	if !req.guard.preset.Webhook || req.key != "" {
 		return
 	}
 

@@ -14,7 +14,7 @@ import (
 // record. w is the handler's writer.
 func (req *request) isWhole(w http.ResponseWriter, sent respwriter.Progress) bool {
 	late := lateSuccess(req.next, sent)
-	isWebhook := req.guard.preset.PerKey
+	isWebhook := req.guard.preset.Webhook
 
 	// If a cancelled handler returns without a response, a router inside the guard can send an
 	// empty 200. Recording that 200 would lose the event. Only an adapter such as ginlock can report

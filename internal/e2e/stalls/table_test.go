@@ -22,8 +22,9 @@ var guards = []string{"plain", "chat", "payments", "webhook"}
 // beyondTTL is longer than the default TTL, so a handler that runs for this time needs a renewal.
 const beyondTTL = 11 * time.Second
 
-// TestOverloadOrOutage runs the table in docs/contributing/architecture.md on real pods and servers. The
-// test of the same name in package middleware checks the time limits of an idle pod on a fake clock.
+// TestOverloadOrOutage checks on real pods and servers that a pod can distinguish its own overload from
+// an outage. The test of the same name in package middleware checks the time limits of an idle pod on a
+// fake clock.
 func TestOverloadOrOutage(t *testing.T) {
 	// The build and the start of a server saturate the CPU, so they must end before the first row.
 	buildPod(t)
