@@ -136,12 +136,3 @@ func (t *tally) findSplit(token string, refusals, servers int) lockcore.Split {
 	}
 	return lockcore.FindSplit(token, t.rivals, servers)
 }
-
-// asJoined converts the go-multierror of an older redsync to the error of a newer one. The text of
-// the former takes several lines even for one server.
-func asJoined(err error) error {
-	if list, ok := err.(interface{ WrappedErrors() []error }); ok {
-		return errors.Join(list.WrappedErrors()...)
-	}
-	return err
-}
