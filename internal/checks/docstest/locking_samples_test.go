@@ -69,6 +69,5 @@ func configuredGuard(mux *http.ServeMux, locks lock.Locker, key keyfuncs.Func, w
 	}
 	guarded := httplock.Wrap(guard) // in gin: ginlock.Wrap(guard)
 	mux.Handle("POST /sessions/{session}/messages", guarded(http.HandlerFunc(send)))
-	mux.HandleFunc("POST /sessions/{session}/stop", guard.Stop) // in gin: ginlock.Stop(guard)
 	return nil
 }

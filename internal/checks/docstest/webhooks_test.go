@@ -29,7 +29,9 @@ import (
 // addFee loads order 1, and saves the whole row as an ORM does.
 func addFee(ctx context.Context, db *pgxpool.Pool, fee int64, beforeSave func()) error {
 	return pgx.BeginFunc(ctx, db, func(tx pgx.Tx) error {
-		paid, cents, err := loadOrder(ctx, tx, "1")
+		var paid bool
+		var cents int64
+		err := tx.QueryRow(ctx, "SELECT paid, cents FROM orders WHERE id = '1' FOR UPDATE").Scan(&paid, &cents)
 		if err != nil {
 			return err
 		}
