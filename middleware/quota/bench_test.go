@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"slices"
 	"strings"
@@ -61,6 +62,18 @@ func TestReserveAndSettleAreTwoCommands(t *testing.T) {
 			calls := m.Stop().TopLevel().WithoutSetUp()
 			require.Equal(t, []string{"evalsha", "evalsha"}, calls.Names(), "%v", calls)
 		})
+	}
+}
+
+func TestAnchoredWindowsAllocateNoMoreThanPerMonth(t *testing.T) {
+	b := newBudget(nil)
+	allocations := func(window quota.Calendar) float64 {
+		limits := []quota.Limit{quota.Tokens(1<<40, window)}
+		return testing.AllocsPerRun(100, func() { require.NoError(t, spendOnce(t.Context(), b, limits)) })
+	}
+
+	for unit, from := range anchoredWindows {
+		require.LessOrEqual(t, allocations(from(time.Now())), allocations(month), unit)
 	}
 }
 
@@ -133,6 +146,29 @@ func BenchmarkReserveSettle(b *testing.B) {
 			b.Run(fmt.Sprintf("%s/%d/nothing", l.name, n), func(b *testing.B) { each(b, n, evalsha(client, doNothing(b, client, pair))) })
 			b.Run(fmt.Sprintf("%s/%d/bare", l.name, n), func(b *testing.B) { each(b, n, evalsha(client, pair)) })
 			b.Run(fmt.Sprintf("%s/%d/quota", l.name, n), func(b *testing.B) { each(b, n, ours) })
+		}
+	}
+}
+
+// BenchmarkCalendars reserves and settles with each kind of Calendar. It creates the limit each time,
+// as the function of a Scope does.
+func BenchmarkCalendars(b *testing.B) {
+	stores := map[string]*quota.Budget{"memory": newBudget(nil), "redis": openBudget(b, redistest.Start(b))}
+	anchor := time.Date(2026, 1, 31, 14, 5, 9, 0, time.UTC)
+	calendars := map[string]func() quota.Calendar{
+		"PerMonth":     func() quota.Calendar { return quota.PerMonth(nil) },
+		"PerMonthFrom": func() quota.Calendar { return quota.PerMonthFrom(anchor) },
+		"PerWeekFrom":  func() quota.Calendar { return quota.PerWeekFrom(anchor) },
+	}
+
+	for _, store := range slices.Sorted(maps.Keys(stores)) {
+		for _, name := range slices.Sorted(maps.Keys(calendars)) {
+			budget, calendar := stores[store], calendars[name]
+			b.Run(store+"/"+name, func(b *testing.B) {
+				each(b, 1, func(ctx context.Context) error {
+					return spendOnce(ctx, budget, []quota.Limit{quota.Tokens(1<<40, calendar())})
+				})
+			})
 		}
 	}
 }

@@ -24,7 +24,7 @@
 // several times, use [WithTransport] and give the SDK [Transport], which charges each outgoing call.
 //
 // [Cost] and [WithPrices] limit money. [Budget.Balance], [Budget.Adjust] and [Budget.Reset] show
-// and correct an account.
+// and correct an account. [PerMonthFrom] restarts a limit on each subscriber's billing date.
 //
 // # Charges without the transport
 //

@@ -47,3 +47,25 @@ func TestStoredFormat(t *testing.T) {
 	require.ElementsMatch(t, []string{"x", fmt.Sprintf("%d 5 %d 0", start(current), start(current-1))}, rdb.HVals(ctx, key).Val())
 	require.Positive(t, min(rdb.PTTL(ctx, key).Val(), rdb.PTTL(ctx, key+":held").Val()))
 }
+
+func TestStoredFormatOfAnchoredWindows(t *testing.T) {
+	t.Parallel()
+	locks, server := openLocks(t)
+	anchor := time.Date(2026, 1, 5, 4, 5, 9, 0, time.UTC)
+	var limits []quota.Limit
+	for _, window := range []quota.Calendar{quota.PerMonthFrom(anchor), quota.PerWeekFrom(anchor)} {
+		limits = append(limits, quota.Requests(100, window), quota.Tokens(100, window), quota.Cost(100, window))
+	}
+
+	b := budgetFor(t, locks, threeScopes(plenty, plenty))
+	r, err := b.ReserveJob(t.Context(), quota.Job{Model: "flat", Limits: map[quota.Account][]quota.Limit{userAccount: limits}})
+	require.NoError(t, err)
+	require.NoError(t, r.Settle(t.Context(), 7))
+
+	require.ElementsMatch(t, []string{
+		"requests-per-month/from:05T04:05:09", "requests-per-week/from:MonT04:05:09",
+		"tokens-per-month/from:05T04:05:09", "tokens-per-week/from:MonT04:05:09",
+	}, server.Client().HKeys(t.Context(), "reqlock:{u}:quota/user").Val())
+	require.ElementsMatch(t, []string{"cost-per-month/from:05T04:05:09", "cost-per-week/from:MonT04:05:09"},
+		server.Client().HKeys(t.Context(), "reqlock:{u}:cost/user").Val())
+}
