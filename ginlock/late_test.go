@@ -22,10 +22,10 @@ import (
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
-func webhookGuard(t *testing.T) *middleware.Guard {
+func webhookGuard(t *testing.T, opts ...middleware.Option) *middleware.Guard {
 	verify := func(*http.Request, []byte) error { return nil }
 	g, err := preset.Webhook(memlock.New(), preset.WebhookConfig{Source: "s", EventID: keyfuncs.Const("1"), Verify: verify},
-		middleware.WithObserver(new(guardtest.Events).Observe))
+		append(opts, middleware.WithObserver(new(guardtest.Events).Observe))...)
 	require.NoError(t, err)
 	return g
 }

@@ -5,13 +5,17 @@ import (
 	"errors"
 	"net/http"
 	"net/http/httptest"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/gin-gonic/gin"
 	"github.com/stretchr/testify/assert"
 
 	"github.com/reqlock/reqlock/ginlock"
+	"github.com/reqlock/reqlock/middleware"
+	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
@@ -20,6 +24,10 @@ import (
 func redeliver(t *testing.T, handlers ...gin.HandlerFunc) (second *httptest.ResponseRecorder) {
 	router := gin.New()
 	router.POST("/", handlers...)
+	return redeliverTo(t, router)
+}
+
+func redeliverTo(t *testing.T, router *gin.Engine) (second *httptest.ResponseRecorder) {
 	for range 2 {
 		second = httptest.NewRecorder()
 		router.ServeHTTP(second, request(t, http.MethodPost, "/", `{"id":"1"}`))
@@ -30,7 +38,7 @@ func redeliver(t *testing.T, handlers ...gin.HandlerFunc) (second *httptest.Resp
 func TestWebhookThatWritesNothingRunsOnce(t *testing.T) {
 	none := func(*gin.Context) {}
 	setPlainValues := func(c *gin.Context) {
-		for name, value := range map[string]any{"tenant": "acme", "attempt": 1, "rate": 0.5, "live": true, "id": uuid{1}, "start": time.Now(), "user": nil} {
+		for name, value := range map[string]any{"tenant": "acme", "attempt": 1, "account": uint(1), "rate": 0.5, "live": true, "id": uuid{1}, "start": time.Now(), "user": nil} {
 			c.Set(name, value)
 		}
 	}
@@ -59,6 +67,10 @@ func TestWebhookThatLeavesAFailureToOuterMiddlewareRunsAgain(t *testing.T) {
 	withFailure := func(c *gin.Context) *http.Request {
 		return c.Request.WithContext(context.WithValue(c.Request.Context(), failureKey{}, failure))
 	}
+	markClone := func(c *gin.Context) {
+		c.Request = c.Request.Clone(c.Request.Context())
+		c.Request.Header.Set("X-Error", "database")
+	}
 
 	for name, tt := range map[string]struct {
 		result any // value that outer middleware sets first
@@ -73,6 +85,8 @@ func TestWebhookThatLeavesAFailureToOuterMiddlewareRunsAgain(t *testing.T) {
 		"pointer":           {new(error), func(c *gin.Context) { *c.MustGet("result").(*error) = failure }},
 		"array of pointers": {[1]*error{new(error)}, func(c *gin.Context) { *c.MustGet("result").([1]*error)[0] = failure }},
 		"map":               {gin.H{}, func(c *gin.Context) { c.MustGet("result").(gin.H)["error"] = failure }},
+		"new nil value":     {"ok", func(c *gin.Context) { c.Set("order", nil) }},
+		"cloned request":    {"ok", markClone},
 		"new request":       {"ok", func(c *gin.Context) { c.Request = withFailure(c) }},
 		"changed request":   {"ok", func(c *gin.Context) { *c.Request = *withFailure(c) }},
 	} {
@@ -90,4 +104,128 @@ func TestWebhookThatLeavesAFailureToOuterMiddlewareRunsAgain(t *testing.T) {
 			assert.Equal(t, http.StatusInternalServerError, second.Code)
 		})
 	}
+}
+
+func TestWebhookThatSkipsItsWorkAfterAnEarlierErrorRunsAgain(t *testing.T) {
+	outages := 1
+	loadTenant := func(c *gin.Context) {
+		if outages > 0 {
+			outages--
+			_ = c.Error(errors.New("the database is down"))
+		}
+		c.Next()
+		if len(c.Errors) > 0 {
+			c.Status(http.StatusInternalServerError)
+		}
+	}
+
+	saved := 0
+	redeliver(t, loadTenant, ginlock.Wrap(webhookGuard(t)), func(c *gin.Context) {
+		if len(c.Errors) == 0 {
+			saved++
+		}
+	})
+	assert.Equal(t, 1, saved)
+}
+
+// A statusHolder keeps the status to itself, as middleware that buffers the response does.
+type statusHolder struct {
+	gin.ResponseWriter
+	status int
+}
+
+func (w *statusHolder) WriteHeader(status int) { w.status = status }
+func (w *statusHolder) Status() int            { return w.status }
+
+func holdStatus(c *gin.Context) {
+	holder := &statusHolder{ResponseWriter: c.Writer, status: http.StatusOK}
+	c.Writer = holder
+	c.Next()
+	holder.ResponseWriter.WriteHeader(holder.status)
+}
+
+func TestWebhookRunsAgainOnlyIfAResponseHasBypassedTheGuardsWriter(t *testing.T) {
+	type fn = gin.HandlerFunc
+	forward := func(router *gin.Engine, guard, handler fn) {
+		router.POST("/", guard, func(c *gin.Context) {
+			c.Request.URL.Path = "/new"
+			router.HandleContext(c)
+		})
+		router.POST("/new", handler)
+	}
+	forwardBehindABuffer := func(router *gin.Engine, guard, handler fn) {
+		router.Use(holdStatus)
+		forward(router, guard, handler)
+	}
+	var saved gin.ResponseWriter
+	saveWriter := func(router *gin.Engine, guard, handler fn) {
+		router.POST("/", func(c *gin.Context) { saved = c.Writer }, guard, handler)
+	}
+	oapiCodegen := func(router *gin.Engine, guard, handler fn) {
+		router.POST("/", func(c *gin.Context) {
+			guard(c)
+			if !c.IsAborted() {
+				handler(c)
+			}
+		})
+	}
+	fail := func(c *gin.Context) { c.Status(http.StatusInternalServerError) }
+
+	for name, tt := range map[string]struct {
+		mount        func(router *gin.Engine, guard, handler fn)
+		respond      fn
+		runs, status int
+	}{
+		"forward":                  {forward, fail, 2, 500},
+		"forward behind a buffer":  {forwardBehindABuffer, fail, 2, 500},
+		"forwarded body":           {forward, func(c *gin.Context) { _, _ = c.Writer.WriteString("try again") }, 2, 200},
+		"forwarded silent success": {forward, func(*gin.Context) {}, 1, 200},
+		"saved writer":             {saveWriter, func(*gin.Context) { saved.WriteHeader(http.StatusInternalServerError) }, 2, 500},
+		"oapi-codegen":             {oapiCodegen, fail, 2, 500},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runs := 0
+			router := gin.New()
+			tt.mount(router, ginlock.Wrap(webhookGuard(t)), func(c *gin.Context) {
+				runs++
+				tt.respond(c)
+			})
+
+			second := redeliverTo(t, router)
+			assert.Equal(t, tt.runs, runs)
+			assert.Equal(t, tt.status, second.Code)
+		})
+	}
+}
+
+// A slowFlusher fails the test if its status is read during a flush, which would be a data race.
+type slowFlusher struct {
+	gin.ResponseWriter
+	t        *testing.T
+	flushing atomic.Bool
+}
+
+func (w *slowFlusher) Flush() {
+	w.flushing.Store(true)
+	defer w.flushing.Store(false)
+	time.Sleep(time.Second)
+}
+
+func (w *slowFlusher) Status() int {
+	assert.False(w.t, w.flushing.Load())
+	return w.ResponseWriter.Status()
+}
+
+func TestSharedWebhookLeavesGinsWriterToTheSharer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		flushSlowly := func(c *gin.Context) { c.Writer = &slowFlusher{ResponseWriter: c.Writer, t: t} }
+		guard := webhookGuard(t, middleware.WithJoin(join.New(nil)))
+
+		second := redeliver(t, flushSlowly, ginlock.Wrap(guard), func(c *gin.Context) {
+			c.Status(http.StatusAccepted)
+			c.Writer.Flush()
+			synctest.Wait()
+		})
+		assert.Equal(t, http.StatusAccepted, second.Code)
+	})
 }
