@@ -5,6 +5,7 @@ go 1.27.0
 // gin-contrib/timeout must stay at a version that returns before its handler.
 require (
 	github.com/beego/beego/v2 v2.3.10
+	github.com/gin-contrib/gzip v1.2.12
 	github.com/gin-contrib/timeout v1.1.0
 	github.com/gin-gonic/gin v1.13.0
 	github.com/go-chi/chi/v5 v5.5.0

@@ -142,12 +142,16 @@ func TestNothingReachesTheNextUser(t *testing.T) {
 	}
 }
 
-func (sc scenario) run(t *testing.T, stack stack, serve protocol) {
-	// Bob must get what Ann has returned to a pool. A pool has a part for each processor, and a
-	// collection empties it. bubble.Test restores the number of processors.
+// sharePools lets Bob get what Ann has returned to a pool. A pool has a part for each processor, and a
+// collection empties it. bubble.Test restores the number of processors.
+func sharePools(t *testing.T) {
 	runtime.GOMAXPROCS(1)
-	defer debug.SetGCPercent(debug.SetGCPercent(-1))
+	percent := debug.SetGCPercent(-1)
+	t.Cleanup(func() { debug.SetGCPercent(percent) })
+}
 
+func (sc scenario) run(t *testing.T, stack stack, serve protocol) {
+	sharePools(t)
 	s := &site{flushes: sc.flushes, rollback: sc.rollback}
 	guard, err := sc.guard(middleware.WithObserver(s.problems.Observe))
 	require.NoError(t, err)
