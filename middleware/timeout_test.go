@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -22,6 +23,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/quota"
 	"github.com/reqlock/reqlock/middleware/resume"
 )
 
@@ -189,6 +191,55 @@ func TestWriteAfterATimeoutLeavesTheNextRequestAlone(t *testing.T) {
 		assert.Equal(t, sitetest.TimedOut, mustFetch(t, srv).Text)
 		requireNextResponse(t, srv)
 	})
+}
+
+func TestLateWriteIsRefusedIfTheGuardDelaysOrWrites(t *testing.T) {
+	immediately := middleware.WithDetach(0)
+	limits := func(*http.Request) []quota.Limit { return []quota.Limit{quota.Requests(10, time.Hour)} }
+
+	for name, tt := range map[string]struct {
+		opts    guardOptions
+		refused bool
+	}{
+		"as without a guard": {guardOptions{immediately}, false},
+		"default delay":      {nil, true},
+		"WithDetach":         {guardOptions{middleware.WithDetach(time.Minute)}, true},
+		"record":             {guardOptions{immediately, withRecords()}, true},
+		"log":                {guardOptions{immediately, middleware.WithResume(attachedResumer{resume.New(nil)}, user)}, true},
+		"quota":              {guardOptions{immediately, middleware.WithQuota(quota.New(nil, user, limits))}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				defer time.Sleep(time.Hour)
+				route := wrap(newGuard(t, memlock.New(), tt.opts...), steps(sleeps(2*outerTimeout), writes("late")))
+				received := make(chan string, 1)
+				logBody := func(w http.ResponseWriter, r *http.Request) {
+					logged := bodyLogger{privateWriter{w}, new(strings.Builder)}
+					defer func() { received <- logged.body.String() }()
+					route.ServeHTTP(logged, r)
+				}
+
+				mustFetch(t, serve(t, http1, http.TimeoutHandler(steps(logBody), outerTimeout, "")))
+				assert.Equal(t, tt.refused, <-received != "late")
+			})
+		})
+	}
+}
+
+// An attachedResumer lets no handler continue after a disconnect.
+type attachedResumer struct{ middleware.Resumer }
+
+func (attachedResumer) Detach() time.Duration { return 0 }
+
+// A bodyLogger hides the writer of the timeout, so the guard must assume that a late call is unsafe.
+type bodyLogger struct {
+	privateWriter
+	body *strings.Builder
+}
+
+func (w bodyLogger) Write(p []byte) (int, error) {
+	w.body.Write(p)
+	return w.privateWriter.Write(p)
 }
 
 func TestTimeoutDuringAReplacementSendsNoDenialToTheNextRequest(t *testing.T) {

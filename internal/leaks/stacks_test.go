@@ -12,6 +12,7 @@ import (
 	gintimeout "github.com/gin-contrib/timeout"
 	"github.com/gin-gonic/gin"
 	"github.com/go-chi/chi/v5"
+	chimw "github.com/go-chi/chi/v5/middleware"
 	"github.com/labstack/echo/v4"
 	echomw "github.com/labstack/echo/v4/middleware"
 	"github.com/urfave/negroni/v3"
@@ -59,6 +60,8 @@ var stacks = []stack{
 	{name: "chi, TimeoutHandler", mount: onChi(timeoutHandler)},
 	{name: "chi, own middleware", mount: onChi(returnAtCancellation), flushes: true},
 	{name: "chi, own middleware around a subrouter", mount: onChiSubrouter, flushes: true},
+	{name: "chi, own middleware in Use", mount: onChiUse, flushes: true},
+	{name: "chi, TimeoutHandler around a second router", mount: onSecondChi},
 	{name: "negroni, own middleware", mount: onNegroni, flushes: true},
 	{name: "ServeMux, own middleware", mount: onServeMux, flushes: true},
 }
@@ -256,6 +259,27 @@ func onChiSubrouter(s shop) http.Handler {
 	router := chi.NewRouter()
 	router.Mount("/pay", returnAtCancellation(payments))
 	router.Mount("/account", accounts)
+	return router
+}
+
+// onChiUse starts the goroutine before chi has matched a route.
+func onChiUse(s shop) http.Handler {
+	router := chi.NewRouter()
+	router.Use(returnAtCancellation)
+	router.With(httplock.Wrap(s.guard)).Post("/pay/{order}", plainHandler(s.pay, chiOrder))
+	router.Post("/account/{order}", plainHandler(s.account, chiOrder))
+	return router
+}
+
+// onSecondChi diverts Ann to a second router, which uses the routing context of the first.
+func onSecondChi(s shop) http.Handler {
+	payments := chi.NewRouter()
+	payments.With(httplock.Wrap(s.guard)).Post("/pay/{order}", plainHandler(s.pay, chiOrder))
+	divert := func(http.Handler) http.Handler { return timeoutHandler(payments) }
+
+	router := chi.NewRouter()
+	router.Use(chimw.RouteHeaders().Route("X-User", "ann", divert).Handler)
+	router.Post("/account/{order}", plainHandler(s.account, chiOrder))
 	return router
 }
 

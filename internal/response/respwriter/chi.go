@@ -40,22 +40,22 @@ func copyChiRoute(ctx context.Context, s stack) *chiRoute {
 	if routed == nil || ctx.Err() != nil {
 		return nil
 	}
-	original, ok := routed.Value(key).(chiContext)
-	pointer := reflect.ValueOf(original)
-	if !ok || pointer.Type().String() != "*chi.Context" || pointer.IsNil() {
+	original, _ := routed.Value(key).(chiContext)
+	fields := reflect.Indirect(reflect.ValueOf(original))
+	if fields.Kind() != reflect.Struct {
 		return nil // A subrequest hides the context, so that chi routes it again.
 	}
 
 	// s.callsChi alone can also mean a subrouter behind the middleware.
-	patterns := pointer.Elem().FieldByName("RoutePatterns")
+	patterns := fields.FieldByName("RoutePatterns")
 	routedHere := patterns.Kind() == reflect.Slice && patterns.Len() <= s.chiRoutings
 	noTimeoutSince := routed.Done() == ctx.Done()
 	if s.callsChi && routedHere && noTimeoutSince {
 		return nil
 	}
 
-	route := reflect.New(pointer.Type().Elem())
-	route.Elem().Set(pointer.Elem())
+	route := reflect.New(fields.Type())
+	route.Elem().Set(fields)
 	cloneSlices(route.Elem())
 	return &chiRoute{key: key, original: original, copy: route.Interface().(chiContext)}
 }

@@ -41,28 +41,32 @@ func readStack() (s stack) {
 	for more := true; more; {
 		var f runtime.Frame
 		f, more = frames.Next()
-
-		switch { // Inlining gives a closure the name of its caller, and a build tool can rename a file.
-		case strings.Contains(f.Function, "/http3."):
-			s.servesHTTP3 = true
-		case strings.Contains(f.File, "/gin-contrib/timeout"):
-			s.awaited = !containsAny(f.File, oldGinTimeouts) && !linksOldGinTimeout()
-		case containsAny(f.Function, bufferingTimeouts):
-			s.buffers = true
-		case strings.Contains(f.Function, "go-chi/chi"):
-			s.callsChi = strings.HasSuffix(f.Function, "Mux).ServeHTTP")
-			if strings.HasSuffix(f.Function, "Mux).routeHTTP") {
-				s.chiRoutings++
-			}
-		case containsAny(f.Function, poolingRouters), containsAny(f.File, poolingRouters):
-			s.callsRouter = containsAny(f.Function, routerEntries)
-			s.continuesRouter = !s.callsRouter
-		}
+		s.add(f)
 	}
 	return s
 }
 
-// linksOldGinTimeout is for a vendored file, whose path has no version. A test's binary lists no modules.
+// add notes f, which is the caller of the frames so far.
+func (s *stack) add(f runtime.Frame) {
+	switch { // Inlining gives a closure the name of its caller, and a build tool can rename a file.
+	case strings.Contains(f.Function, "/http3."):
+		s.servesHTTP3 = true
+	case strings.Contains(f.File, "/gin-contrib/timeout"):
+		s.awaited = !containsAny(f.File, oldGinTimeouts) && !linksOldGinTimeout()
+	case containsAny(f.Function, bufferingTimeouts):
+		s.buffers = true
+	case strings.Contains(f.Function, "go-chi/chi"):
+		s.callsChi = strings.HasSuffix(f.Function, "Mux).ServeHTTP")
+		if strings.HasSuffix(f.Function, "Mux).routeHTTP") {
+			s.chiRoutings++
+		}
+	case containsAny(f.Function, poolingRouters), containsAny(f.File, poolingRouters):
+		s.callsRouter = containsAny(f.Function, routerEntries)
+		s.continuesRouter = !s.callsRouter
+	}
+}
+
+// linksOldGinTimeout is for a vendored file, whose path has no version. It misses a replace directive.
 var linksOldGinTimeout = sync.OnceValue(func() bool {
 	build, ok := debug.ReadBuildInfo()
 	return ok && slices.ContainsFunc(build.Deps, func(m *debug.Module) bool { return containsAny(m.Path+"@"+m.Version, oldGinTimeouts) })

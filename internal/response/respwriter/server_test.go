@@ -121,6 +121,9 @@ func TestLoanEndsWithItsResponse(t *testing.T) {
 		require.Eventually(t, loan.Ended, time.Minute, time.Millisecond)
 		_, err := io.WriteString(protected, "late")
 		assert.ErrorIs(t, err, http.ErrHandlerTimeout)
+		assert.ErrorIs(t, http.NewResponseController(protected).Flush(), http.ErrHandlerTimeout)
+		_, err = io.Copy(protected, io.LimitReader(strings.NewReader("late"), 4)) // calls ReadFrom on HTTP/1
+		assert.ErrorIs(t, err, http.ErrHandlerTimeout)
 		assert.Equal(t, "kept", protected.Header().Get("Outer"))
 	}
 }
