@@ -38,9 +38,10 @@ import (
 // queue for good. Pass a limit if your handler charges before such a wait.
 //
 // Abandoned handlers still load your database. If clients retry while it is slow, and each attempt
-// repeats its write, the database may not recover. Limit the handlers with [WithSlots] and a wait
-// below the clients' timeout, or use preset.DoubleClick. If the write is safe to cut, a limit of 0
-// also helps, unless clients retry many times.
+// repeats its write, the database may not recover. If they retry many times, that can happen even
+// if the handler checks for finished work. [WithSlots] with a wait below the clients' timeout prevents
+// both. Against repeated writes, preset.DoubleClick also helps. So does a limit of 0, if the write is
+// safe to cut and clients retry only a few times.
 //
 // With a limit of 0, a disconnect cancels the handler's context immediately, as without a guard. Pass 0
 // for a long poll, and wherever a disconnect must stop slow work that does not stream.
