@@ -1,4 +1,4 @@
-// The client for routes behind a reqlock guard, for browsers and Node 20 or later.
+// The client for routes behind a reqlock guard, for browsers and Node.js 26 or later.
 // https://github.com/reqlock/reqlock/tree/main/browser describes its behaviour.
 //
 // A client has one Call for each fetch. A Call sends each of its requests as an Exchange, which makes

@@ -1,6 +1,6 @@
 /// <reference types="vite/client" />
 import { createRoot } from "react-dom/client";
-import { Conversation } from "./Conversation.jsx"; // eslint-disable-line no-unused-vars -- ESLint 9 does not see uses in JSX.
+import { Conversation } from "./Conversation.jsx";
 import "./chat.css";
 
 const id = new URLSearchParams(location.search).get("chat") || "1";

@@ -6,7 +6,6 @@ import { createClient } from "../../../../../browser/reqlock.js";
 const [origin, readmeLine] = process.argv.slice(2);
 const client = createClient({ streamURL: "/v1/sessions/default/stream", stopURL: "/v1/sessions/default/stop" });
 globalThis.window = { document: {} }; // The SDK detects a browser by window and navigator.
-globalThis.navigator ??= { userAgent: "" };
 const openai = new Function("OpenAI", "client", "location", "token", `${readmeLine}; return openai`)(OpenAI, client, { origin }, "sk-test");
 
 async function ask() {
