@@ -1,7 +1,7 @@
 package examples_test
 
 import (
-	"math"
+	"fmt"
 	"net/http"
 	"testing"
 	"time"
@@ -16,6 +16,7 @@ import (
 
 const (
 	pollInterval   = 2 * time.Second
+	maxReadPause   = 8 * time.Second // between two reads of the provider
 	declinedText   = "Your card was declined."
 	unloadableText = "The order cannot be loaded at the moment."
 	unknownText    = "We cannot check at the moment whether this order is paid."
@@ -71,11 +72,11 @@ func TestIdlePaymentPageReadsTheDatabaseOftenAndTheProviderRarely(t *testing.T) 
 	b.useFakeClock()
 	assert.Equal(t, pollInterval, b.idle(3*time.Minute))
 
-	// The pauses start at a second, and grow by half.
+	// The first six pauses are shorter than the limit.
 	reads := s.intentReads() - before
 	seconds, err := chromedp.Run(b.ctx, chromedp.Evaluate[float64]("(Date.now() - performance.timeOrigin) / 1000"))
 	require.NoError(t, err)
-	assert.LessOrEqual(t, float64(reads), 1+math.Log(1+seconds/2)/math.Log(1.5))
+	assert.LessOrEqual(t, float64(reads), 7+seconds/maxReadPause.Seconds())
 	assert.Greater(t, reads, 1)
 
 	s.pods[1].postUntil(t, "42/pay", "b", "good", http.StatusCreated)
@@ -127,18 +128,32 @@ func TestPayingPageShowsAPaymentThatOnlyTheWebhookReports(t *testing.T) {
 	assert.Len(t, s.chargedCards(t, "42"), 1)
 }
 
-func TestPaymentPageReadsTheProviderSoonAfterAChangeOfState(t *testing.T) {
+// statusAfter advances the fake clock between two polls, and returns the status that the next poll shows.
+func (b tab) statusAfter(d time.Duration) string {
+	b.t.Helper()
+	b.until(fmt.Sprintf(`clock.hasTimer() && (clock.jump(%d), true)`, d.Milliseconds()))
+	status, err := chromedp.Run(b.ctx, chromedp.Poll[string](`clock.hasTimer() && document.querySelector("#status").textContent`))
+	require.NoError(b.t, err)
+	return status
+}
+
+func TestPaymentPageFollowsTheProviderAfterMinutesWithoutAChange(t *testing.T) {
 	s, b := openPaymentPage(t)
 	s.pods[1].postUntil(t, "42/pay", "a", "declined", http.StatusPaymentRequired)
 	b.useFakeClock()
-	b.idle(4 * time.Minute)
+	b.idle(90 * time.Second)
 
-	// The pause is now longer than the minute for which hold waits.
-	first := s.hold(t, 1, readsIntent, func() { b.jump(time.Hour) })
-	second := s.hold(t, 1, readsIntent, func() { first.replyWith(http.StatusOK, `{"status":"processing"}`) })
+	s.providerDown.Store(true)
+	assert.Equal(t, unknownText, b.statusAfter(maxReadPause))
+
+	s.providerDown.Store(false)
+	assert.Equal(t, notPaidText, b.statusAfter(maxReadPause))
+
+	read := s.hold(t, 1, readsIntent, func() { b.jump(maxReadPause) })
+	read.replyWith(http.StatusOK, `{"status":"processing"}`)
 	b.hasText("#status", "Waiting for the bank…")
 
-	second.deliver().reply()
+	assert.Equal(t, notPaidText, b.statusAfter(maxReadPause))
 	b.until(`document.forms[0].checkVisibility()`)
 }
 
