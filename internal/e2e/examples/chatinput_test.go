@@ -1,15 +1,15 @@
 package examples_test
 
 import (
-	"context"
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
-	"github.com/chromedp/cdproto/cdp"
 	"github.com/chromedp/cdproto/input"
 	"github.com/chromedp/chromedp"
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
 // focus sends the event that a window gets when the user returns to it. Headless windows never lose the focus.
@@ -39,15 +39,25 @@ func (b tab) pressEnterWithoutSending() {
 func (b tab) holdEnter() {
 	b.t.Helper()
 	b.run(`document.querySelector("#text").focus()`)
-
-	// chromedp.KeyEvent sends the text as a separate event, which a page cannot cancel.
-	repeat := input.DispatchKeyEventParams{Type: "keyDown", Key: "Enter", Text: "\r", AutoRepeat: new(true)}
 	for range 20 {
-		b.do(chromedp.Func(func(ctx context.Context, target *chromedp.Target) error {
-			_, err := cdp.Call(ctx, target, input.DispatchKeyEvent, repeat)
-			return err
-		}))
+		b.enterDown(input.DispatchKeyEventParams{AutoRepeat: new(true)})
 	}
+}
+
+// pressEnterAt sends an Enter to the element that has the focus. The page sees the given time, also on a busy machine.
+func (b tab) pressEnterAt(at time.Time) {
+	b.t.Helper()
+	b.enterDown(input.DispatchKeyEventParams{Timestamp: input.TimeSinceEpoch(at.UnixMilli()) / 1000})
+}
+
+// enterDown replaces chromedp.KeyEvent, which sends the text as a separate event that a page cannot cancel.
+func (b tab) enterDown(event input.DispatchKeyEventParams) {
+	b.t.Helper()
+	event.Type = "keyDown"
+	event.Key = "Enter"
+	event.Text = "\r"
+	_, err := chromedp.Call(b.ctx, input.DispatchKeyEvent, event)
+	require.NoError(b.t, err)
 }
 
 func TestChatPagesReactToTheUser(t *testing.T) {

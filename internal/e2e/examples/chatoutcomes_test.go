@@ -162,19 +162,19 @@ func TestChatPagesClaimOnlyWhatHasHappened(t *testing.T) {
 		},
 		"two quick presses of Enter send once": func(t *testing.T, s *site, b tab) {
 			b.until(ready)
-			b.run(`window.pressEnter = (ms) => document.querySelector("#text").dispatchEvent(Object.defineProperty(
-				new KeyboardEvent("keydown", { key: "Enter", bubbles: true, cancelable: true }), "timeStamp", { value: ms }))`)
 			s.nextFailure.Store(&wrongKey)
 			b.enter("hi")
-			b.run(`pressEnter(1000)`)
+			b.run(`document.querySelector("#send").focus()`)
+			first := time.Now()
+			b.pressEnterAt(first)
 			s.nextCall()
 			b.endsWith("hi", unavailable)
 			b.hasText("#text", "hi")
 
-			b.run(`pressEnter(1300)`)
+			b.pressEnterAt(first.Add(300 * time.Millisecond))
 			b.endsWith("hi", unavailable)
 
-			b.run(`pressEnter(1600)`)
+			b.pressEnterAt(first.Add(600 * time.Millisecond))
 			s.nextCall().finish("one")
 			b.endsWith("hi", "one")
 		},

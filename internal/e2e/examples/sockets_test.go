@@ -179,11 +179,12 @@ func TestSocketPageDoesNotRepeatAQuickFailure(t *testing.T) {
 	b.hasText("#text", "hi")
 
 	s.nextFailure.Store(&serverError)
-	b.run(`window.presses = [1, 2].map(() => new KeyboardEvent("keydown", { key: "Enter" })); // created at the same time
-		document.querySelector("#text").dispatchEvent(presses[0])`)
+	b.run(`document.querySelector("#send").focus()`)
+	first := time.Now()
+	b.pressEnterAt(first)
 	s.nextCall()
 	b.endsWith("hi", socketFailed)
-	b.run(`document.querySelector("#text").dispatchEvent(presses[1])`)
+	b.pressEnterAt(first.Add(300 * time.Millisecond))
 	b.hasText("#text", "hi")
 
 	b.doubleClick("#send")
