@@ -9,6 +9,8 @@ import (
 	cdppage "github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
 	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/e2e/chromium"
 )
 
 const (
@@ -33,6 +35,16 @@ func (s socketSite) expireRecords() {
 	}
 	require.NotEmpty(s.t, records)
 	require.NoError(s.t, s.redis.Client().Del(s.t.Context(), records...).Err())
+}
+
+// crash kills both pods, and starts them again.
+func (s socketSite) crash() {
+	s.t.Helper()
+	for _, p := range s.pods {
+		p.Kill()
+		p.Restart()
+		s.until(p.accepts)
+	}
 }
 
 func TestSocketPageKeepsTypedTextAndARefusedQuestion(t *testing.T) {
@@ -210,6 +222,7 @@ func TestSocketPageOffersToResendAfterAFailureOrAnEmptyAnswer(t *testing.T) {
 
 	b.run(`document.dispatchEvent(new Event("visibilitychange"))`)
 	b.endsWith("hi", "one")
+	b.hasText("#text", "")
 }
 
 func TestSocketPageReportsACrashWithoutAModelCall(t *testing.T) {
@@ -217,11 +230,7 @@ func TestSocketPageReportsACrashWithoutAModelCall(t *testing.T) {
 	b := s.tab
 	s.begin("hi")
 	b.do(chromedp.Navigate("about:blank"))
-	for _, p := range s.pods {
-		p.Kill()
-		p.Restart()
-		s.until(p.accepts)
-	}
+	s.crash()
 
 	second := s.open("1")
 	second.endsWith("hi", socketFailed)
@@ -236,6 +245,39 @@ func TestSocketPageReportsACrashWithoutAModelCall(t *testing.T) {
 	second.doubleClick("#send")
 	s.nextCall().finish("two")
 	second.endsWith("hi", "two")
+}
+
+func TestSocketPageShowsTheAnswerThatAnotherTabGotAfterACrash(t *testing.T) {
+	for name, comeBack := range map[string]func(socketSite){
+		"reconnect": func(s socketSite) { s.network.Refuse(false) },
+		"reload": func(s socketSite) {
+			s.tab.do(chromedp.Navigate("about:blank"))
+			s.network.Refuse(false)
+			s.tab.do(chromedp.Navigate(s.page + "?chat=1"))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := startSocketSite(t)
+			b := s.tab
+			s.begin("hi")
+			b.until(`performance.getEntriesByName(location.origin + "/chats/1").length >= 3`) // The third load has the question.
+			s.network.Refuse(true)
+			s.network.CutAll()
+			s.crash()
+			require.NoError(t, s.redis.Client().Del(t.Context(), s.redis.Keys("reqlock:*:lock")...).Err()) // as after their TTL
+
+			second := tab{t, chromium.Tab(t)}
+			second.do(chromedp.Navigate("http://" + s.pods[0].addr + "/?chat=1"))
+			second.hasText("#text", "hi")
+			second.doubleClick("#send")
+			s.nextCall().finish("two")
+			second.endsWith("hi", "two")
+
+			comeBack(s)
+			b.endsWith("hi", "two")
+			b.hasText("#text", "")
+		})
+	}
 }
 
 func TestSocketPageWaitsForARunningAnswerAndForTheHistory(t *testing.T) {
