@@ -78,8 +78,7 @@ func ping(ctx context.Context, o redis.Options) error {
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
 	err := client.Ping(ctx).Err()
-	var timeout net.Error
-	if errors.As(err, &timeout) && timeout.Timeout() {
+	if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
 		return fmt.Errorf("no reply within %v", pingTimeout)
 	}
 	return err

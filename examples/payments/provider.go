@@ -161,8 +161,8 @@ func (s *service) refundAll(ctx context.Context, o order) error {
 // rejection returns the provider's error if the provider has definitely rejected a call, and otherwise
 // nil. The SDK logs each rejection except a declined card.
 func rejection(err error) *stripe.Error {
-	var rejected *stripe.Error
-	if !errors.As(err, &rejected) {
+	rejected, ok := errors.AsType[*stripe.Error](err)
+	if !ok {
 		return nil
 	}
 	switch rejected.HTTPStatusCode {

@@ -62,8 +62,7 @@ func parseChatRequest(body []byte) (*chatRequest, *chatapi.Error) {
 	var req chatRequest
 	if err := json.Unmarshal(body, &req); err != nil {
 		param := ""
-		var e *json.UnmarshalTypeError
-		if errors.As(err, &e) {
+		if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 			param = e.Field
 		}
 		return invalid(param, "A field of the request has the wrong type.")

@@ -71,8 +71,8 @@ func (m Model) respond(w http.ResponseWriter, r *http.Request, a answer) {
 
 	c := a.completion
 	c.Object = "chat.completion"
-	c.Usage = ptr(&a.usage)
-	c.Choices = []choice{{Message: &delta{Role: "assistant", Content: ptr(strings.Join(a.tokens, ""))}, FinishReason: &a.finishReason}}
+	c.Usage = new(&a.usage)
+	c.Choices = []choice{{Message: &delta{Role: "assistant", Content: new(strings.Join(a.tokens, ""))}, FinishReason: &a.finishReason}}
 	chatapi.WriteJSON(w, http.StatusOK, c)
 }
 
@@ -88,7 +88,7 @@ func (m Model) stream(w http.ResponseWriter, r *http.Request, a answer, includeU
 		events.Send(chunk)
 	}
 
-	send(delta{Role: "assistant", Content: ptr("")}, nil)
+	send(delta{Role: "assistant", Content: new("")}, nil)
 	for _, token := range a.tokens {
 		if !sleep(r.Context(), m.Delay) {
 			events.Abort(r.Context())
@@ -99,13 +99,11 @@ func (m Model) stream(w http.ResponseWriter, r *http.Request, a answer, includeU
 
 	if includeUsage {
 		chunk.Choices = []choice{}
-		chunk.Usage = ptr(&a.usage)
+		chunk.Usage = new(&a.usage)
 		events.Send(chunk)
 	}
 	events.Done()
 }
-
-func ptr[T any](v T) *T { return &v }
 
 // sleep waits for d and reports whether ctx is still active.
 func sleep(ctx context.Context, d time.Duration) bool {

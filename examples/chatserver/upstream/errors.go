@@ -30,13 +30,12 @@ func writeNetworkError(w http.ResponseWriter, r *http.Request, err error) {
 		return
 	}
 	slog.Error("upstream request failed", "err", err)
-	var op *net.OpError
-	neverSent := errors.As(err, &op) && op.Op == "dial"
+	op, ok := errors.AsType[*net.OpError](err)
+	neverSent := ok && op.Op == "dial"
 	if !neverSent {
 		forbidRetry(w, r)
 	}
-	var timeout net.Error
-	if errors.As(err, &timeout) && timeout.Timeout() {
+	if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
 		chatapi.WriteError(w, &chatapi.Error{Status: http.StatusGatewayTimeout, Message: "The upstream did not respond in time.", Code: "upstream_timeout"})
 		return
 	}
