@@ -15,16 +15,12 @@ func (s *Server) Keys(pattern string) []string {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 
-	var keys []string
 	scan := s.client.Scan(ctx, 0, pattern, 1000).Iterator()
-	for scan.Next(ctx) {
-		keys = append(keys, scan.Val())
-	}
+	keys := slices.Sorted(scan.Vals(ctx))
 	if err := scan.Err(); err != nil {
 		s.t.Fatalf("redistest: scan keys: %v", err)
 	}
 
-	slices.Sort(keys)
 	return slices.Compact(keys) // SCAN may return a key twice
 }
 
