@@ -3,6 +3,7 @@ package redisconn
 import (
 	"context"
 	"runtime"
+	"slices"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -17,8 +18,8 @@ const MaxDialSteps = 10
 // redis.ClusterOptions.NewClient.
 //
 // newClient can change or discard any option, such as TLSConfig. FromNode therefore calls it
-// first, and derives the Endpoint's clients from the resulting model.
-func FromNode(o redis.Options, timeout time.Duration, newClient func(*redis.Options) *redis.Client) *Endpoint {
+// first, and derives the Endpoint's clients from the resulting model. They run outerHooks before the model's hooks.
+func FromNode(o redis.Options, timeout time.Duration, newClient func(*redis.Options) *redis.Client, outerHooks ...redis.Hook) *Endpoint {
 	// newClient can only lower these limits, because new options would have go-redis's larger defaults.
 	dialTimeout := o.DialTimeout
 	poolSize := o.PoolSize
@@ -28,10 +29,12 @@ func FromNode(o redis.Options, timeout time.Duration, newClient func(*redis.Opti
 	model := newClient(&o)
 
 	e := FromClient(model, timeout)
+	var modelHooks []redis.Hook
 	if hooks := HooksOf(model); hooks != nil {
-		e.newClient = withCommandHooks(hooks())
+		modelHooks = hooks()
 		e.app = nil // WithHooks must not add the hooks again
 	}
+	e.newClient = withCommandHooks(slices.Concat(outerHooks, modelHooks))
 	e.Options.DialTimeout = min(e.Options.DialTimeout, dialTimeout)
 	e.Options.PoolSize = min(e.Options.PoolSize, poolSize)
 	e.clients.Store(model, nil) // stays open until Close, because its hooks can use it
@@ -66,7 +69,7 @@ func NewClusterClient(lifetime context.Context, app *redis.ClusterOptions, timeo
 	o.NewClient = func(node *redis.Options) *redis.Client {
 		onNode(*node)
 		logins.bound(node)
-		return FromNode(*node, timeout, app.NewClient).soleClient(lifetime)
+		return FromNode(*node, timeout, app.NewClient, slotMapHook{}).soleClient(lifetime)
 	}
 
 	o.ReadOnly = false
