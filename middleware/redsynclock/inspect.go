@@ -123,11 +123,32 @@ func (srv *server) shards(ctx context.Context) (shards []redis.Cmdable, err erro
 	}
 	switch client := srv.client.(type) {
 	case *redis.ClusterClient:
-		err = client.ForEachMaster(ctx, add)
+		return slotOwners(ctx, client)
 	case *redis.Ring:
 		err = client.ForEachShard(ctx, add)
 	default:
 		shards = append(shards, client)
 	}
 	return shards, err
+}
+
+// slotOwners returns the masters that have slots. ForEachMaster also lists a failed master after its failover.
+func slotOwners(ctx context.Context, client *redis.ClusterClient) (owners []redis.Cmdable, err error) {
+	// Unlike ReloadState, ForEachMaster waits for the new slot map.
+	if err := client.ForEachMaster(ctx, func(context.Context, *redis.Client) error { return nil }); err != nil {
+		return nil, err
+	}
+
+	seen := make(map[*redis.Client]bool)
+	for _, tag := range slotTags() {
+		master, err := client.MasterForKey(ctx, tag)
+		if err != nil {
+			return nil, err
+		}
+		if !seen[master] {
+			seen[master] = true
+			owners = append(owners, master)
+		}
+	}
+	return owners, nil
 }

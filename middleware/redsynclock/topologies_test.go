@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit"
@@ -95,6 +96,10 @@ func TestClusterFailover(t *testing.T) {
 	master.Kill()
 	cluster.AwaitOwner(prefix+"key", master)
 	require.Greater(t, holdAfterOutage(t, l, "key").Fence(), first.Fence())
+
+	page, err := l.Inspect(t.Context(), lock.Query{})
+	require.NoError(t, err, "the former master has no keys to list")
+	assert.Len(t, page.Keys, 1)
 }
 
 func TestClusterFollowsAMovedSlotWhileAShardHangs(t *testing.T) {
