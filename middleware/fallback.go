@@ -41,9 +41,10 @@ import (
 // [lock.FallbackBegan], [lock.FallbackEnded] and [lock.Acquired] report its use.
 //
 // On the fallback, nothing is recorded, so a retry runs again. While the store is down, so does the
-// retry of a request that finished earlier. Do not give a fallback to a payment, or to another route
-// with its key. With this option, preset.Webhook also needs [WithDetach]. If a quota's store is down
-// too, requests with a calendar limit such as quota.PerDay still get 503.
+// retry of a request that finished earlier. Only a retry that finds the claim of an earlier attempt is
+// rejected as [InProgress], for as long as the Locker is unavailable. Do not give a fallback to a
+// payment, or to another route with its key. With this option, preset.Webhook also needs [WithDetach]. If
+// a quota's store is down too, requests with a calendar limit such as quota.PerDay still get 503.
 func WithFallback(l lock.Locker) Option {
 	return base.Option(required("WithFallback: the lock.Locker", l), func(c *config) { c.fallbackLocks = l })
 }

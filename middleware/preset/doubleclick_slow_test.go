@@ -115,7 +115,10 @@ func TestDoubleClickDoesNotRunAfterALongWait(t *testing.T) {
 			first := b.begin(0, "5")
 
 			start := time.Now()
-			assert.Equal(t, http.StatusTooManyRequests, b.click(0, "5").Code)
+			rejected := b.click(0, "5")
+			assert.Equal(t, http.StatusTooManyRequests, rejected.Code)
+			stillRuns := duration > wait
+			assert.Equal(t, stillRuns, rejected.Header().Get("Retry-After") != "", "a retry after the failure would debit again")
 			assert.InDelta(t, wait, time.Since(start), float64(time.Second))
 			assert.EqualValues(t, 1, b.debits.Load())
 			<-first
