@@ -12,7 +12,7 @@ import (
 
 type Booking struct {
 	ID     int64
-	SeatID int64 `gorm:"uniqueIndex"` // a seat in one show
+	SeatID int64 `gorm:"uniqueIndex"` // a seat in one show; needs a foreign key
 	UserID string
 }
 
@@ -34,7 +34,7 @@ func book(ctx context.Context, db *gorm.DB, user string, seat int64) (Booking, e
 func saveStatus(ctx context.Context, db *gorm.DB, id int64, status string, fence uint64) error {
 	return db.WithContext(ctx).Transaction(func(tx *gorm.DB) error {
 		var order Order
-		if err := tx.Clauses(clause.Locking{Strength: "UPDATE"}).Take(&order, id).Error; err != nil {
+		if err := tx.Clauses(clause.Locking{Strength: "UPDATE"}).Take(&order, "id = ?", id).Error; err != nil {
 			return err
 		}
 		if order.Fence > fence {
