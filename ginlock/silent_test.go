@@ -169,6 +169,11 @@ func TestWebhookRunsAgainOnlyIfAResponseHasBypassedTheGuardsWriter(t *testing.T)
 			}
 		})
 	}
+	wrapInside := func(initial int) func(*gin.Engine, fn, fn) {
+		accept := func(c *gin.Context) { c.Status(http.StatusAccepted) }
+		wrap := func(c *gin.Context) { c.Writer = &statusHolder{ResponseWriter: c.Writer, status: initial} }
+		return func(router *gin.Engine, guard, handler fn) { router.POST("/", accept, guard, wrap, handler) }
+	}
 	fail := func(c *gin.Context) { c.Status(http.StatusInternalServerError) }
 
 	for name, tt := range map[string]struct {
@@ -176,12 +181,14 @@ func TestWebhookRunsAgainOnlyIfAResponseHasBypassedTheGuardsWriter(t *testing.T)
 		respond      fn
 		runs, status int
 	}{
-		"forward":                  {forward, fail, 2, 500},
-		"forward behind a buffer":  {forwardBehindABuffer, fail, 2, 500},
-		"forwarded body":           {forward, func(c *gin.Context) { _, _ = c.Writer.WriteString("try again") }, 2, 200},
-		"forwarded silent success": {forward, func(*gin.Context) {}, 1, 200},
-		"saved writer":             {saveWriter, func(*gin.Context) { saved.WriteHeader(http.StatusInternalServerError) }, 2, 500},
-		"oapi-codegen":             {oapiCodegen, fail, 2, 500},
+		"forward":                        {forward, fail, 2, 500},
+		"forward behind a buffer":        {forwardBehindABuffer, fail, 2, 500},
+		"forwarded body":                 {forward, func(c *gin.Context) { _, _ = c.Writer.WriteString("try again") }, 2, 200},
+		"forwarded silent success":       {forward, func(*gin.Context) {}, 1, 200},
+		"saved writer":                   {saveWriter, func(*gin.Context) { saved.WriteHeader(http.StatusInternalServerError) }, 2, 500},
+		"inner wrapper without a status": {wrapInside(0), func(*gin.Context) {}, 1, 202},
+		"inner wrapper with a default":   {wrapInside(http.StatusOK), func(*gin.Context) {}, 1, 202},
+		"oapi-codegen":                   {oapiCodegen, fail, 2, 500},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runs := 0
