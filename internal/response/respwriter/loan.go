@@ -76,10 +76,11 @@ func (l *Loan) Ended() bool {
 	if l.server.finished() || (l.endsAtDisconnect && l.ctx.Err() == context.Canceled) {
 		return true
 	}
-	if !l.Unknown {
-		return false
-	}
+	return l.Unknown && l.writerReused()
+}
 
+// writerReused reports whether a pooled writer no longer leads to this request's response.
+func (l *Loan) writerReused() bool {
 	current, _ := findServerWriter(l.w)
 	return !current.Equal(l.server.Value)
 }
