@@ -74,7 +74,14 @@ func TestChatGuideOnRedsync(t *testing.T) {
 	main, overlay := filepath.Join(dir, "main.go"), filepath.Join(dir, "overlay.json")
 	require.NoError(t, os.WriteFile(main, []byte(strings.ReplaceAll(read(t, examplePath("chat/main.go")), "redislock", "redsynclock")), 0o600))
 	require.NoError(t, os.WriteFile(overlay, fmt.Appendf(nil, `{"Replace":{"main.go":%q}}`, main), 0o600))
-	binary, redis := buildExample(t, "chat", "-overlay", overlay), "REDIS_ADDR="+redistest.Start(t).Addr()
+
+	// The new import needs a line in go.mod, which the build adds to a copy.
+	for _, name := range []string{"go.mod", "go.sum"} {
+		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(read(t, examplePath("chat/"+name))), 0o600))
+	}
+	binary := buildExample(t, "chat", "-overlay", overlay, "-mod=mod", "-modfile", filepath.Join(dir, "go.mod"))
+
+	redis := "REDIS_ADDR=" + redistest.Start(t).Addr()
 	a, b := startPod(t, binary, redis), startPod(t, binary, redis)
 	checkRetryReloadAndStop(t, a, b)
 	assert.NotContains(t, a.Output(), "configuration problem")
