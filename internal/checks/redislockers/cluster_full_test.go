@@ -23,13 +23,15 @@ func TestRedirectWithAPrefixHookGrantsNoHeldKey(t *testing.T) {
 	prefixOnce := replaceKeys(func(key any) any { return "shop:" + strings.TrimPrefix(text(key), "shop:") })
 
 	for name, tt := range map[string]struct {
-		kind   string
-		rename argsFunc
-		want   error
+		kind     string
+		rename   argsFunc
+		failover bool // The rival's slot map then lacks the new master.
+		want     error
 	}{
-		"redislock":                         {"redislock", prefixAll, lock.ErrBusy},
-		"redsynclock":                       {"redsynclock", prefixAll, lock.ErrUnavailable},
-		"redsynclock, with a checking hook": {"redsynclock", prefixOnce, lock.ErrBusy},
+		"redislock":                         {"redislock", prefixAll, false, lock.ErrBusy},
+		"redsynclock":                       {"redsynclock", prefixAll, false, lock.ErrBusy},
+		"redsynclock, after a failover":     {"redsynclock", prefixAll, true, lock.ErrUnavailable},
+		"redsynclock, with a checking hook": {"redsynclock", prefixOnce, true, lock.ErrBusy},
 	} {
 		t.Run(name, func(t *testing.T) {
 			addHook := addNodeHook(tt.rename)
@@ -44,8 +46,14 @@ func TestRedirectWithAPrefixHookGrantsNoHeldKey(t *testing.T) {
 			rival := startPod(t, tt.kind, cluster.Client(addHook))
 			require.ErrorIs(t, rival.try(t.Context(), key), lock.ErrBusy)
 
-			cluster.Migrate(tag, masters[1])
-			askNewOwner := func(o *redis.ClusterOptions) { o.Addrs = []string{masters[1].Addr()} } // a replica can have the old slot map
+			owner := masters[1]
+			if tt.failover {
+				cluster.Failover(masters[0])
+				owner = cluster.AwaitOwner(tag, masters[0])
+			} else {
+				cluster.Migrate(tag, owner)
+			}
+			askNewOwner := func(o *redis.ClusterOptions) { o.Addrs = []string{owner.Addr()} } // a replica can have the old slot map
 			newcomer := startPod(t, tt.kind, cluster.Client(addHook, askNewOwner))
 			require.ErrorIs(t, newcomer.try(t.Context(), key), lock.ErrBusy) // loads the scripts
 			assert.ErrorIs(t, rival.try(t.Context(), key), tt.want)

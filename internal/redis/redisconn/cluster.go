@@ -2,8 +2,10 @@ package redisconn
 
 import (
 	"context"
+	"net"
 	"runtime"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -80,9 +82,20 @@ func NewClusterClient(lifetime context.Context, app *redis.ClusterOptions, timeo
 	o.DialerRetries = 1
 	applyTimeout(timeout, &o.DialTimeout, &o.ReadTimeout, &o.WriteTimeout)
 	o.MinIdleConns = 0
+	o.PipelineMinIdleConns = 0
 	o.ClusterStateReloadInterval = time.Hour
 	o.MaintNotificationsConfig = noMaintenance()
 	return redis.NewClusterClient(&o)
+}
+
+// MovedTo returns the address in a MOVED error.
+func MovedTo(err error) (string, bool) {
+	addr, moved := redis.IsMovedError(err)
+	colon := strings.LastIndexByte(addr, ':') // Redis writes IPv6 addresses without brackets
+	if !moved || colon <= 0 {
+		return "", false
+	}
+	return net.JoinHostPort(strings.Trim(addr[:colon], "[]"), addr[colon+1:]), true
 }
 
 // soleClient returns a client that a Cluster client will own and close. go-redis does not announce

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"net"
 	"os"
-	"runtime"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -61,8 +60,7 @@ func (cs *Connections) dropExcept(keep net.Addr) {
 	}
 }
 
-// add starts to track conn, and returns the wrapper to use instead of conn. If that wrapper becomes
-// unreachable, the connection is aborted.
+// add starts to track conn, and returns the wrapper to use instead of conn.
 func (cs *Connections) add(conn net.Conn, p *pool) net.Conn {
 	cs.followMaster(conn)
 
@@ -75,15 +73,8 @@ func (cs *Connections) add(conn net.Conn, p *pool) net.Conn {
 	}
 
 	cs.open.Store(tracked, nil)
-	handle := &connHandle{tracked}
-	runtime.AddCleanup(handle, (*trackedConn).abort, tracked)
-	return handle
+	return tracked
 }
-
-// A connHandle is the only reference that go-redis has to a connection. After a failed handshake,
-// go-redis 9.22 drops the connection without closing it, and [Connections] would keep it open
-// forever. The socket is therefore closed when the handle is garbage collected.
-type connHandle struct{ *trackedConn }
 
 type trackedConn struct {
 	*lag.Conn
@@ -179,8 +170,7 @@ func (c *trackedConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// checkHandshake closes a connection whose first command has failed without a reply. That happens
-// to every new connection of a stall, so it cannot wait for the collection of the [connHandle].
+// checkHandshake closes a connection whose first command has failed without a reply.
 func (c *trackedConn) checkHandshake(err error) {
 	if err == nil || c.firstRoundTrip.Load() != 0 {
 		return

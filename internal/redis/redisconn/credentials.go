@@ -2,11 +2,8 @@ package redisconn
 
 import (
 	"context"
-	"runtime"
-	"sync"
 	"sync/atomic"
 	"time"
-	"weak"
 
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/go-redis/v9/auth"
@@ -37,7 +34,7 @@ type login struct {
 // bound replaces the providers in o.
 func (c *credentials) bound(o *redis.Options) {
 	if o.StreamingCredentialsProvider != nil {
-		o.StreamingCredentialsProvider = boundedProvider{o.StreamingCredentialsProvider, c.lifetime, c.timeout}
+		o.StreamingCredentialsProvider = boundedProvider{o.StreamingCredentialsProvider, c.timeout}
 	}
 
 	withContext := o.CredentialsProviderContext
@@ -98,7 +95,6 @@ func (c *credentials) call(ctx context.Context, provider func(context.Context) l
 
 type boundedProvider struct {
 	provider auth.StreamingCredentialsProvider
-	lifetime context.Context // ends all subscriptions
 	timeout  time.Duration
 }
 
@@ -110,52 +106,13 @@ func (p boundedProvider) Subscribe(listener auth.CredentialsListener) (auth.Cred
 	ctx, cancel := lag.WithTimeout(context.Background(), p.timeout)
 	defer cancel()
 
-	handle := &listenerHandle{listener}
-	weakened := &weakListener{weak.Make(handle)}
 	s, err := await(ctx, "credentials provider", func() (s subscription, err error) {
-		s.credentials, s.unsubscribe, err = p.provider.Subscribe(weakened)
+		s.credentials, s.unsubscribe, err = p.provider.Subscribe(listener)
 		return s, err
 	}, func(late subscription) {
 		if late.unsubscribe != nil {
 			_ = late.unsubscribe()
 		}
 	})
-
-	if s.unsubscribe == nil {
-		return s.credentials, nil, err
-	}
-	return s.credentials, handle.watch(p.lifetime, s.unsubscribe), err
-}
-
-// A listenerHandle is reachable only through its connection. After a failed handshake, go-redis 9.22
-// drops the connection without ending the subscription. The subscription therefore also ends when
-// the handle is garbage collected, or when the Endpoint is closed.
-type listenerHandle struct{ auth.CredentialsListener }
-
-// watch returns the function for go-redis, which keeps h reachable.
-func (h *listenerHandle) watch(lifetime context.Context, unsubscribe auth.UnsubscribeFunc) auth.UnsubscribeFunc {
-	end := sync.OnceValue(unsubscribe)
-	lifetime, cancel := context.WithCancel(lifetime)
-	context.AfterFunc(lifetime, func() { _ = end() })
-	runtime.AddCleanup(h, func(cancel context.CancelFunc) { cancel() }, cancel)
-	return func() error {
-		defer runtime.KeepAlive(h)
-		defer cancel()
-		return end()
-	}
-}
-
-// A weakListener keeps the provider from holding on to a connection.
-type weakListener struct{ handle weak.Pointer[listenerHandle] }
-
-func (l *weakListener) OnNext(c auth.Credentials) {
-	if h := l.handle.Value(); h != nil {
-		h.OnNext(c)
-	}
-}
-
-func (l *weakListener) OnError(err error) {
-	if h := l.handle.Value(); h != nil {
-		h.OnError(err)
-	}
+	return s.credentials, s.unsubscribe, err
 }

@@ -47,7 +47,7 @@ func await[T any](ctx context.Context, name string, callback func() (T, error), 
 }
 
 // boundDialer limits dials to o.DialTimeout and adds the connections to conns.
-// go-redis's own dialer ignores the context during the TLS handshake.
+// An application's dialer can ignore the context.
 //
 // boundDialer also cancels dials when lifetime ends. go-redis does not do that when a client is
 // closed, and a late dial would reconnect a closed failover client to Sentinel.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"io"
 	"net"
-	"runtime"
 	"runtime/debug"
 	"sync"
 	"sync/atomic"
@@ -61,11 +60,9 @@ func TestStalledHandshakeClosesItsSocket(t *testing.T) {
 }
 
 func TestRefusedHandshakeLeaksNoSocket(t *testing.T) {
+	defer debug.SetGCPercent(debug.SetGCPercent(-1))
 	allClosed := failHandshakes(t, "-WRONGPASS invalid password\r\n-WRONGPASS invalid password\r\n")
-	require.Eventually(t, func() bool {
-		runtime.GC()
-		return allClosed()
-	}, 5*time.Second, 10*time.Millisecond)
+	require.Eventually(t, allClosed, 5*time.Second, 10*time.Millisecond)
 }
 
 // A provider keeps its listeners, as a real one does.
@@ -91,44 +88,11 @@ func TestFailedHandshakeLeaksNoSubscription(t *testing.T) {
 	e := redisconn.FromOptions(&redis.Options{StreamingCredentialsProvider: p, Dialer: func(context.Context, string, string) (net.Conn, error) {
 		return nil, net.ErrClosed
 	}}, time.Hour, redis.NewClient)
-	client := e.NewClient(1)
-	require.Error(t, client.Ping(t.Context()).Err())
-	require.Eventually(t, func() bool {
-		runtime.GC()
-		return p.unused()
-	}, 5*time.Second, 10*time.Millisecond, "after a garbage collection")
+	defer e.Close()
 
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
-	require.Error(t, client.Ping(t.Context()).Err())
-	require.NoError(t, e.Close())
-	require.Eventually(t, p.unused, 5*time.Second, 10*time.Millisecond, "after Close")
-}
-
-type listener struct {
-	credentials auth.Credentials
-	err         error
-}
-
-func (l *listener) OnNext(c auth.Credentials) { l.credentials = c }
-func (l *listener) OnError(err error)         { l.err = err }
-
-// go-redis keeps the function that ends the subscription for as long as the connection is open.
-func TestOpenSubscriptionSurvivesGarbageCollection(t *testing.T) {
-	p, received := new(provider), new(listener)
-	e := redisconn.FromOptions(&redis.Options{StreamingCredentialsProvider: p}, time.Hour, redis.NewClient)
-	defer e.Close()
-	_, unsubscribe, err := e.NewClient(1).Options().StreamingCredentialsProvider.Subscribe(received)
-	require.NoError(t, err)
-
-	runtime.GC()
-	next := auth.NewBasicCredentials("next", "secret")
-	for l := range p.listeners.Range {
-		l.(auth.CredentialsListener).OnNext(next)
-		l.(auth.CredentialsListener).OnError(io.EOF)
-	}
-	require.Equal(t, &listener{next, io.EOF}, received)
-	require.NoError(t, unsubscribe())
-	require.True(t, p.unused())
+	require.Error(t, e.NewClient(1).Ping(t.Context()).Err())
+	require.Eventually(t, p.unused, 5*time.Second, 10*time.Millisecond)
 }
 
 // go-redis dials in the background. A late dial would reconnect a closed failover client to Sentinel.

@@ -2,10 +2,13 @@ package redisconn
 
 import (
 	"context"
+	"errors"
 	"net"
 	"strconv"
 
 	"github.com/redis/go-redis/v9"
+
+	"github.com/reqlock/reqlock/internal/base"
 )
 
 // slotMapHook makes a Cluster client load its map with CLUSTER SLOTS, instead of CLUSTER SHARDS.
@@ -14,6 +17,10 @@ import (
 // master's claims nor pass on its grace period. go-redis also takes the plain port from that reply if only
 // the application's NewClient enables TLS.
 type slotMapHook struct{}
+
+// errNoSlots makes go-redis ask another node. It would otherwise adopt the empty map of a node that
+// has left the Cluster, and find no master for any key.
+var errNoSlots = errors.New("the node knows no slots")
 
 func (slotMapHook) DialHook(next redis.DialHook) redis.DialHook { return next }
 
@@ -27,11 +34,19 @@ func (slotMapHook) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
 	return func(ctx context.Context, cmd redis.Cmder) error {
 		shards, ok := cmd.(*redis.ClusterShardsCmd)
 		if !ok {
-			return next(ctx, cmd)
+			err := next(ctx, cmd)
+			if slots, ok := cmd.(*redis.ClusterSlotsCmd); ok && err == nil && len(slots.Val()) == 0 {
+				return errNoSlots
+			}
+			return err
 		}
 
 		slots := redis.NewClusterSlotsCmd(ctx, "cluster", "slots")
-		if err := next(ctx, slots); err != nil {
+		err := next(ctx, slots)
+		if base.Is[DialError](err) { // Unless it gets a net.Error, go-redis dials the same node again.
+			return &net.OpError{Op: "CLUSTER SLOTS", Err: err}
+		}
+		if err != nil {
 			return err
 		}
 		shards.SetVal(asShards(slots.Val()))

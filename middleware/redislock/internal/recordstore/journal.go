@@ -1,11 +1,14 @@
 package recordstore
 
 import (
+	"context"
+	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/async"
 	"github.com/reqlock/reqlock/middleware/redislock/internal/node"
@@ -68,6 +71,25 @@ func NewJournal(routers ...*route.Router) *Journal {
 	}
 	j.env.OnNewServer = j.restore
 	return j
+}
+
+var errGracePeriod = fmt.Errorf("redsynclock: %w: Redis has restarted without appendonly, and may have lost the operation's record", lock.ErrUnavailable)
+
+// CheckGracePeriod returns an error while another process can still restore a lost claim for id, unless
+// the lock's grace period covers that time. It sends no command, so it must follow a lookup of id.
+func (j *Journal) CheckGracePeriod(ctx context.Context, id records.ID) error {
+	if !j.env.LocksApart {
+		return nil
+	}
+
+	srv, err := j.restorers[0].router.Locate(ctx, recordKey(j.env, id))
+	if err != nil {
+		return err
+	}
+	if left := srv.ClaimGraceLeft(); left > 0 {
+		return &lock.UnavailableError{Err: errGracePeriod, After: left}
+	}
+	return nil
 }
 
 // Remember adds a claim that the store has granted, and whose operation must not run twice.

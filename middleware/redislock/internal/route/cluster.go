@@ -4,9 +4,7 @@ import (
 	"context"
 	"errors"
 	"maps"
-	"net"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -84,7 +82,7 @@ func (c *cluster) Locate(ctx context.Context, key string) (*node.Server, error) 
 }
 
 func (c *cluster) Next(key string, from *node.Server, err error) *node.Server {
-	if addr, ok := movedTo(err); ok {
+	if addr, ok := redisconn.MovedTo(err); ok {
 		if srv, err := c.serverAt(addr); err == nil {
 			srv.InheritGrace(from)
 			return srv
@@ -151,16 +149,6 @@ func (c *cluster) ensureMaster(addr string) *master {
 		c.masters[addr] = &master{Server: srv, lastSeen: time.Now()}
 	}
 	return c.masters[addr]
-}
-
-// movedTo returns the address in a MOVED error.
-func movedTo(err error) (string, bool) {
-	addr, moved := redis.IsMovedError(err)
-	colon := strings.LastIndexByte(addr, ':') // Redis writes IPv6 addresses without brackets
-	if !moved || colon <= 0 {
-		return "", false
-	}
-	return net.JoinHostPort(strings.Trim(addr[:colon], "[]"), addr[colon+1:]), true
 }
 
 const (

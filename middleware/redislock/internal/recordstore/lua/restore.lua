@@ -10,7 +10,9 @@
 
 -- Another process can have restored the claim of an earlier attempt, which would reject the caller's result.
 local has_older_claim = claimed and stored_fence < own_fence
-if not free and not has_older_claim then
+-- A retry whose claim has failed leaves a tombstone, which says nothing about the caller's attempt.
+local has_later_tombstone = dropped and stored_fence > own_fence
+if not free and not has_older_claim and not has_later_tombstone then
   return 0
 end
 
