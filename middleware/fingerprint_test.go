@@ -8,6 +8,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -18,6 +19,7 @@ import (
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
+	"github.com/reqlock/reqlock/middleware/replay"
 )
 
 func fingerprint(t *testing.T, r *http.Request, body string) string {
@@ -244,6 +246,37 @@ func TestFingerprintFunction(t *testing.T) {
 			require.Equal(t, tt.status, w.Code)
 			require.Empty(t, s.works)
 			require.NotContains(t, w.Body.String(), "database")
+		})
+	}
+}
+
+func TestOnlyAGuardForDoubleClicksIgnoresTheOrderOfMembers(t *testing.T) {
+	records := func(opts ...replay.Option) middleware.Option {
+		recorder, err := replay.For(memlock.New(), time.Minute, opts...)
+		require.NoError(t, err)
+		return middleware.WithReplay(recorder)
+	}
+	caller := middleware.WithCaller(user)
+
+	for name, c := range map[string]struct {
+		opts  []middleware.Option
+		equal bool
+	}{
+		"caller":          {[]middleware.Option{caller, records()}, true},
+		"no caller":       {nil, false},
+		"cache":           {[]middleware.Option{caller, records(replay.WithUnkeyed(time.Minute))}, false},
+		"signature":       {[]middleware.Option{caller, middleware.WithVerify(func(*http.Request, []byte) error { return nil })}, false},
+		"own fingerprint": {[]middleware.Option{caller, middleware.WithFingerprint(middleware.Fingerprint)}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var s scriptedSharer
+			for _, body := range []string{`{"b":1,"a":2}`, `{"a":2,"b":1}`} {
+				r := post(strings.NewReader(body))
+				r.Header.Set("Content-Type", jsonType)
+				serveShared(t, &s, r, c.opts...)
+			}
+			require.Len(t, s.works, 2)
+			assert.Equal(t, c.equal, s.works[0] == s.works[1])
 		})
 	}
 }
