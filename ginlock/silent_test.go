@@ -236,3 +236,20 @@ func TestSharedWebhookLeavesGinsWriterToTheSharer(t *testing.T) {
 		assert.Equal(t, http.StatusAccepted, second.Code)
 	})
 }
+
+// gin-contrib/timeout responds on gin's own writer while the handler still runs.
+func TestWebhookKeepsItsStatusIfOuterMiddlewareHasResponded(t *testing.T) {
+	for _, tt := range []struct{ outer, own, runs int }{
+		{http.StatusRequestTimeout, http.StatusNoContent, 1},
+		{http.StatusAccepted, http.StatusInternalServerError, 2},
+	} {
+		runs := 0
+		var saved gin.ResponseWriter
+		redeliver(t, func(c *gin.Context) { saved = c.Writer }, ginlock.Wrap(webhookGuard(t)), func(c *gin.Context) {
+			runs++
+			saved.WriteHeader(tt.outer)
+			c.Status(tt.own)
+		})
+		assert.Equal(t, tt.runs, runs, "status %d", tt.own)
+	}
+}

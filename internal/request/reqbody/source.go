@@ -72,18 +72,32 @@ func HadContent(r *http.Request) bool {
 	if b.err == io.EOF && b.source.received.CanInt() {
 		return b.source.received.Int() > 0
 	}
-	return b.source.started && !b.source.noChunk
+	s := b.source
+	if !s.started && s.kind != decompressor { // Even an empty compressed body has a chunk.
+		s = describeServer(b.serverBody)
+	}
+	return s.started && !s.noChunk
+}
+
+// SetServerBody tells a [Buffer] the HTTP/1 server's own reader, which a wrapper or a copy can hide.
+func SetServerBody(body io.ReadCloser, serverBody reflect.Value) {
+	if b, ok := body.(*Buffer); ok {
+		b.serverBody = serverBody
+	}
 }
 
 // EndedEmpty reports whether the HTTP/1 server's own reader has reached the end of a chunked body without
 // any data. Behind a wrapper or a copy, such a body looks consumed.
 func EndedEmpty(serverBody reflect.Value) bool {
-	body := indirect(serverBody)
-	if !body.IsValid() {
-		return false
-	}
-	s, _ := describeForeign(body)
+	s := describeServer(serverBody)
 	return s.started && s.noChunk
+}
+
+func describeServer(serverBody reflect.Value) (s source) {
+	if body := indirect(serverBody); body.IsValid() {
+		s, _ = describeForeign(body)
+	}
+	return s
 }
 
 const (
@@ -158,7 +172,7 @@ func describeForeign(v reflect.Value) (s source, known bool) {
 		return source{kind: memory, started: anySet(v, "i", "off")}, true
 
 	case "gzip.Reader":
-		return source{kind: decompressor, started: anySet(v, "size")}, true
+		return source{kind: decompressor, started: anySet(v, "size", "err")}, true // At the end, size is 0 again.
 	}
 	return source{}, false
 }

@@ -1,6 +1,8 @@
 package respwriter
 
 import (
+	"net/http"
+	"reflect"
 	"runtime"
 	"runtime/debug"
 	"slices"
@@ -64,6 +66,22 @@ func (s *stack) add(f runtime.Frame) {
 		s.callsRouter = containsAny(f.Function, routerEntries)
 		s.continuesRouter = !s.callsRouter
 	}
+}
+
+// foreignWriterBehindGoZero reports whether go-zero's timeout writes to a wrapper of another module, such as
+// a compressor. A pool can give that wrapper to another user at any moment.
+func foreignWriterBehindGoZero(w http.ResponseWriter) bool {
+	behind := false
+	v := reflect.ValueOf(w)
+	for depth := 0; v.IsValid() && depth < maxDepth; depth++ {
+		pkg := packageOf(v)
+		if behind && !strings.Contains(pkg, "/go-zero/") && !(serverWriterRef{v}).ofNetHTTP() {
+			return true
+		}
+		behind = behind || strings.HasSuffix(pkg, "/go-zero/rest/handler")
+		v = wrappedWriter(v)
+	}
+	return false
 }
 
 // linksOldGinTimeout is for a vendored file, whose path has no version. It misses a replace directive.
