@@ -5,10 +5,11 @@
 //	if err != nil {
 //		return err
 //	}
-//	_, _, err = once.Do(context.WithoutCancel(ctx), runner, messageID, sendInvoice)
+//	_, _, err = once.Do(context.WithoutCancel(ctx), runner, invoiceID, sendInvoice)
 //
-// Acknowledge the message if err is nil, and let the queue deliver it again otherwise. After
-// [ErrOutcomeUnknown], move the message to a dead-letter queue.
+// The ID must name the work, and not the message. Acknowledge the message if err is nil, and try
+// again after a pause otherwise. After [ErrOutcomeUnknown] or the last attempt, move the message to a
+// dead-letter queue.
 //
 // If the function fails between two writes, the next call repeats the first write. To prevent that,
 // give each write its own Do and ID. WithoutCancel keeps SIGTERM from stopping the function. At

@@ -23,8 +23,12 @@ type Job struct {
 // [ExceededError], [ErrUnknownModel], [lock.ErrUnavailable] or the cause of ctx.
 //
 // Defer [Reservation.Cancel], because the process renews the Reservation until it ends. Cancel keeps
-// the charges of the calls that were made. ReserveJob takes no lock, so a job that starts twice is
-// charged twice; see [github.com/reqlock/reqlock/middleware/once].
+// the charges of the calls that were made. If the job has made no call, Cancel refunds its request,
+// so call [Reservation.Settle] with 0 tokens after a success. Do not fail the job if Settle fails,
+// because the job's retry would repeat its work.
+//
+// ReserveJob takes no lock, so a job that starts twice is charged twice; see
+// [github.com/reqlock/reqlock/middleware/once].
 //
 // While Redis is unavailable, a [Calendar] limit causes lock.ErrUnavailable. Without one, the
 // limits are counted in this process only.

@@ -123,8 +123,10 @@ func TestCloseEndsLeasesAndWaits(t *testing.T) {
 	require.NoError(t, l.Close())
 	assert.ErrorIs(t, <-errs, lock.ErrUnavailable)
 	assert.ErrorIs(t, <-errs, lock.ErrUnavailable)
-	assert.ErrorIs(t, context.Cause(lease.Context()), lock.ErrLost)
-	assert.Equal(t, []lock.Event{lock.Lost{Key: "local", Fence: lease.Fence(), Err: lock.ErrExpired}}, events.All())
+	cause := context.Cause(lease.Context())
+	assert.ErrorIs(t, cause, lock.ErrExpired)
+	assert.ErrorContains(t, cause, "the Locker was closed")
+	assert.Equal(t, []lock.Event{lock.Lost{Key: "local", Fence: lease.Fence(), Err: cause}}, events.All())
 	assert.NotEmpty(t, srv.Keys(prefix+"local"), "the holder may still be running")
 
 	_, err := l.Acquire(t.Context(), "other", lock.Options{})

@@ -29,12 +29,12 @@ import (
 
 // This file holds the code of docs/reference/once.md. The comment of package once has the nightly job too.
 
-func onceConsume(ctx context.Context, locks lock.Locker, messageID string, sendInvoice func(context.Context) (int, error)) error {
+func onceConsume(ctx context.Context, locks lock.Locker, invoiceID string, sendInvoice func(context.Context) (int, error)) error {
 	runner, err := once.New(locks, "invoices", 7*24*time.Hour)
 	if err != nil {
 		return err
 	}
-	_, _, err = once.Do(context.WithoutCancel(ctx), runner, messageID, sendInvoice)
+	_, _, err = once.Do(context.WithoutCancel(ctx), runner, invoiceID, sendInvoice)
 	return err
 }
 
@@ -369,8 +369,8 @@ func TestLateRetryOfAScheduledJobKeepsItsPeriod(t *testing.T) {
 	}
 }
 
-func onceInTransaction(ctx context.Context, runner *once.Runner, pool *pgxpool.Pool, messageID string) (int64, bool, error) {
-	invoice, replayed, err := once.Do(ctx, runner, messageID, func(ctx context.Context) (id int64, err error) {
+func onceInTransaction(ctx context.Context, runner *once.Runner, pool *pgxpool.Pool, orderID string) (int64, bool, error) {
+	invoice, replayed, err := once.Do(ctx, runner, orderID, func(ctx context.Context) (id int64, err error) {
 		tx, err := pool.Begin(ctx)
 		if err != nil {
 			return 0, err

@@ -312,7 +312,7 @@ func TestWarningsExplainACloseDuringAnAnswer(t *testing.T) {
 
 	for _, warning := range guardtest.Of[lock.Degraded](&w.events) {
 		if text := warning.Err.Error(); strings.Contains(text, "_lost") || strings.Contains(text, "store_unavailable") {
-			assert.Contains(t, text, "call Close after")
+			assert.Contains(t, text, "before you call Close")
 			assert.NotContains(t, text, "check")
 		}
 	}

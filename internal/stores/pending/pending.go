@@ -26,7 +26,7 @@ const (
 
 // The reasons for giving up. Each names its remedy.
 var (
-	errClosedEarly = errors.New("the Locker was closed during the request: at shutdown, call Close after http.Server.Shutdown has returned")
+	errClosedEarly = errors.New("the Locker was closed during a request or a job: at shutdown, wait for http.Server.Shutdown and for every job before you call Close")
 	errShutdown    = fmt.Errorf("the store was unavailable during a shutdown, and Close waits only %v: avoid deployments during an outage", closeWait)
 	errStore       = errors.New("check the health and the free memory of the store")
 	errFull        = fmt.Errorf("%w: too many writes are waiting", errStore)
