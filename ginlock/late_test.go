@@ -34,8 +34,7 @@ func webhookGuard(t *testing.T, opts ...middleware.Option) *middleware.Guard {
 func deliverThreeTimes(t *testing.T, h http.Handler) {
 	for range 3 {
 		http.TimeoutHandler(h, time.Second, "").ServeHTTP(httptest.NewRecorder(), request(t, "POST", "/", ""))
-		time.Sleep(time.Minute)
-		synctest.Wait()
+		synctest.Sleep(time.Minute)
 	}
 }
 

@@ -2,6 +2,7 @@ package middleware_test
 
 import (
 	"io"
+	"maps"
 	"net/http"
 	"testing"
 
@@ -48,9 +49,7 @@ func TestLoggedAndSharedEventStreamsDisableProxyBuffering(t *testing.T) {
 			mux := http.NewServeMux()
 			mux.HandleFunc("GET /", g.Resume)
 			mux.Handle("POST /", wrap(g, func(w http.ResponseWriter, _ *http.Request) {
-				for name, values := range c.header {
-					w.Header()[name] = values
-				}
+				maps.Copy(w.Header(), c.header)
 				write(w, "data: 1\n\n")
 				flush(w)
 				<-finish

@@ -394,8 +394,7 @@ func TestDetachedHandlerReturnsNormallyUnderTimeoutHandler(t *testing.T) {
 			client, disconnect := context.WithCancel(t.Context())
 			time.AfterFunc(leavesAfter, disconnect)
 			postKeyed(client, http.TimeoutHandler(outer, 2*time.Second, ""), "k1")
-			time.Sleep(time.Minute)
-			synctest.Wait()
+			synctest.Sleep(time.Minute)
 			assert.True(t, returned, name)
 		})
 	}

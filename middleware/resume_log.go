@@ -240,7 +240,7 @@ func (s *resumable) checkStop(ctx context.Context, claimed bool) error {
 
 	err := s.message.Checked(ctx)
 	if err != nil && claimed { // The store has accepted the claim, so the outage can be short.
-		_, err = outage.Retry(ctx, s.outageWait, outage.ReadLog, func() (any, error) { return nil, s.message.Check(ctx) })
+		_, err = s.outageWait.Retry(ctx, outage.ReadLog, func() (any, error) { return nil, s.message.Check(ctx) })
 	}
 
 	switch {

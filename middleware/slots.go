@@ -172,7 +172,7 @@ func (req *request) waitForSlot() (err error) {
 
 	r := &need.request
 	r.TTL = holder.guard.acquire.WithDefaults().TTL
-	need.ticket, err = outage.Retry(ctx, req.outageWait, outage.Slot, func() (*slotpool.Ticket, error) {
+	need.ticket, err = req.outageWait.Retry(ctx, outage.Slot, func() (*slotpool.Ticket, error) {
 		attempt := time.Now()
 		ticket, err := g.slots.Acquire(ctx, *r)
 		// A later attempt keeps the queue position, and gets the rest of the wait.

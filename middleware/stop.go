@@ -118,7 +118,7 @@ func (req *request) stopMessage(ctx context.Context, name string) (stopped bool,
 	id := stops.NewID(req.key, req.stream.Caller, name)
 
 	ctx = context.WithoutCancel(ctx) // A page can send its Stop and close.
-	return outage.Retry(ctx, req.outageWait, outage.ReadLog, func() (bool, error) {
+	return req.outageWait.Retry(ctx, outage.ReadLog, func() (bool, error) {
 		held, err := registry.Stop(ctx, id)
 		stopped = stopped || held // A failed attempt can have stopped a holder in this process.
 		return stopped, err

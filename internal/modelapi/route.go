@@ -141,10 +141,10 @@ func BedrockModel(r *http.Request) string {
 // or "". The name of a model can have a colon too, as in GET /models/llama:8b.
 func modelInPath(r *http.Request) string {
 	_, call, _ := strings.Cut(r.URL.Path, "/models/")
-	colon := strings.LastIndexByte(call, ':')
+	model, method, hasMethod := strings.CutLast(call, ":")
 	onlyReads := r.ContentLength == 0 && r.Method != http.MethodPost
-	if colon < 0 || onlyReads || strings.ContainsFunc(call[colon:], unicode.IsDigit) {
+	if !hasMethod || onlyReads || strings.ContainsFunc(method, unicode.IsDigit) {
 		return ""
 	}
-	return call[:colon]
+	return model
 }

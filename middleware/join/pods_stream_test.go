@@ -351,7 +351,7 @@ func documentedRights(t *testing.T) []any {
 	require.True(t, found)
 	rights, _, _ = strings.Cut(rights, "//\n")
 	var all []any
-	for _, right := range strings.Fields(strings.NewReplacer("//", " ", "'", "", "\\", "").Replace(rights)) {
+	for right := range strings.FieldsSeq(strings.NewReplacer("//", " ", "'", "", "\\", "").Replace(rights)) {
 		all = append(all, right)
 	}
 	return all

@@ -158,7 +158,7 @@ func (t recordTable) put(ctx context.Context, changes []*change) (map[*change]ch
 		Stored bool
 	}
 	s := statement{settings: byIndex + "," + durable, sql: fmt.Sprintf(putRecordsSQL, t.name), inserts: true}
-	rows, err := collect(ctx, t.db, s, pgx.RowToStructByPos[row], ids, states, fences, data, keeps, takeovers)
+	rows, err := t.db.collect(ctx, s, pgx.RowToStructByPos[row], ids, states, fences, data, keeps, takeovers)
 
 	for _, r := range rows {
 		result := changeLocked
@@ -173,7 +173,7 @@ func (t recordTable) put(ctx context.Context, changes []*change) (map[*change]ch
 // deleteExpired deletes one batch of rows, and returns their number.
 func (t recordTable) deleteExpired(ctx context.Context) int {
 	s := statement{settings: byIndex + "," + asynchronous, sql: fmt.Sprintf(deleteRecordsSQL, t.name), timeout: t.db.scanTimeout()}
-	deleted, _ := collect(ctx, t.db, s, pgx.RowTo[bool], sweepBatch) // the database reports errors to the observer
+	deleted, _ := t.db.collect(ctx, s, pgx.RowTo[bool], sweepBatch) // the database reports errors to the observer
 	return len(deleted)
 }
 
@@ -226,7 +226,7 @@ func (s *schemaName) lookUp(ctx context.Context) error {
 	if s.quoted.Load() != nil {
 		return nil
 	}
-	found, err := collect(ctx, s.db, statement{settings: byIndex, sql: findSchemaSQL}, pgx.RowTo[string], "reqlock_records")
+	found, err := s.db.collect(ctx, statement{settings: byIndex, sql: findSchemaSQL}, pgx.RowTo[string], "reqlock_records")
 	if len(found) == 0 {
 		return cmp.Or(err, pgx.ErrNoRows)
 	}

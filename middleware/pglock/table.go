@@ -172,7 +172,7 @@ func (t lockTable) acquireStatement(claims []lockcore.Claim) (_ statement, args 
 
 func (t lockTable) extend(ctx context.Context, claims []lockcore.Claim) ([]string, error) {
 	s, args := t.extendStatement(claims)
-	return collect(ctx, t.db, s, pgx.RowTo[string], args...)
+	return t.db.collect(ctx, s, pgx.RowTo[string], args...)
 }
 
 func (t lockTable) extendStatement(claims []lockcore.Claim) (_ statement, args []any) {
@@ -191,7 +191,7 @@ func (t lockTable) updater(sql string) func(context.Context, []lockcore.Claim) (
 	s := t.statement(byIndex+","+asynchronous, sql)
 	return func(ctx context.Context, claims []lockcore.Claim) ([]string, error) {
 		ids, tokens, _ := claimArrays(claims)
-		return collect(ctx, t.db, s, pgx.RowTo[string], ids, tokens)
+		return t.db.collect(ctx, s, pgx.RowTo[string], ids, tokens)
 	}
 }
 
@@ -290,6 +290,6 @@ func (t lockTable) reservationWriter(sql string) func(context.Context, []lockcor
 			tickets = append(tickets, int64(c.Ticket))
 			ttls = append(ttls, c.TTL.Microseconds())
 		}
-		return collect(ctx, t.db, s, pgx.RowTo[[]byte], ids, tickets, ttls)
+		return t.db.collect(ctx, s, pgx.RowTo[[]byte], ids, tickets, ttls)
 	}
 }

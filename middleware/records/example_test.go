@@ -23,8 +23,7 @@ func ExampleStateError() {
 	}
 
 	err = runner.AllowRetry(ctx, "message-42")
-	var refused *records.StateError
-	if errors.As(err, &refused) {
+	if refused, ok := errors.AsType[*records.StateError](err); ok {
 		fmt.Println("nothing to repair:", refused.State)
 	}
 	// Output: nothing to repair: complete

@@ -315,7 +315,7 @@ func (p credentialsProvider) Subscribe(auth.CredentialsListener) (auth.Credentia
 	}), nil
 }
 
-// The callbacks ignore their context, as the TLS Dialer of go-redis does.
+// The callbacks ignore their context.
 func TestHangingCallbackBlocksNeitherCallsNorClose(t *testing.T) {
 	for _, callback := range []string{"Dialer", "CredentialsProvider", "StreamingCredentialsProvider"} {
 		runInBubble(t, callback, func(t *testing.T, f *fake) {

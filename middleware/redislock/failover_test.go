@@ -10,7 +10,6 @@ import (
 	"net"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -438,20 +437,9 @@ func TestClosedFailoverClientIsNamedInTheError(t *testing.T) {
 	t.Parallel()
 	sentinel := redistest.StartSentinel(t)
 	client := sentinel.Client()
-
-	// From go-redis 9.23 on, the dialer of a closed client fails like this one.
-	var closed atomic.Bool
-	dial := client.Options().Dialer
-	client.Options().Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-		if closed.Load() {
-			return nil, redis.ErrClosed
-		}
-		return dial(ctx, network, addr)
-	}
 	l := open(t, client, defaultTimeout)
 	release(t, acquire(t, l, "key", lock.Options{}))
 
-	closed.Store(true)
 	require.NoError(t, client.Close())
 	require.NoError(t, sentinel.Master().Client().ClientKillByFilter(t.Context(), "TYPE", "normal").Err())
 

@@ -19,7 +19,7 @@ const markerMargin = 10 * time.Minute
 func (b *backend) Interrupt(ctx context.Context, key, token string) error {
 	mutex := b.names.mutex(key)
 	marker := b.names.interrupt(token)
-	_, err := callAll(b.servers, func(srv *server) (any, error) {
+	_, err := b.servers.callAll(func(srv *server) (any, error) {
 		left, err := srv.do(ctx, mutex, redis.NewCmd(ctx, "pttl", mutex)).Int64()
 		if err != nil || left <= 0 {
 			return nil, err

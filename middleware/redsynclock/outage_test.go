@@ -3,10 +3,8 @@ package redsynclock_test
 import (
 	"context"
 	"errors"
-	"net"
 	"net/http"
 	"strconv"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -186,10 +184,6 @@ func TestLeaseSurvivesIfItsMasterBecomesAReplica(t *testing.T) {
 				var master atomic.Int32
 				link := store.NewLink()
 				o := link.ClusterOptions()
-				o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-					_, port, _ := strings.Cut(addr, ":") // go-redis 9.22 removes a loopback host from these slots
-					return link.Dial(ctx, network, "127.0.0.1:"+port)
-				}
 				o.ClusterSlots = func(context.Context) ([]redis.ClusterSlot, error) {
 					return []redis.ClusterSlot{{End: 16383, Nodes: []redis.ClusterNode{{Addr: o.Addrs[master.Load()]}}}}, nil
 				}

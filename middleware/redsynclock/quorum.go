@@ -52,7 +52,7 @@ func countOutages(err error) (n int) {
 }
 
 // callAll runs command on all servers concurrently. It fails unless a majority replies.
-func callAll[T any](q quorum, command func(*server) (T, error)) ([]T, error) {
+func (q quorum) callAll[T any](command func(*server) (T, error)) ([]T, error) {
 	if len(q) == 1 {
 		reply, err := command(q[0])
 		return []T{reply}, err

@@ -85,10 +85,10 @@ func storedTrailer(t http.Header) http.Header {
 	return t
 }
 
-var errMemoryFull = &middleware.DeniedError{Denial: middleware.Denial{
+var errMemoryFull = &middleware.DeniedError{
 	Reason: middleware.Unavailable, Detail: "the server is sending too many large responses",
 	Err: errors.New("replay: the memory for responses is nearly full"),
-}}
+}
 
 // sending holds the large responses that are being replayed. All clients of one record share one
 // copy, however slowly they read. The zero value is ready to use.

@@ -24,8 +24,7 @@ func late(c *Context, delays map[int]time.Duration) {
 		d := time.Until(c.timer.budget.due) + delays[step]
 		c.timer.timer.Reset(d)
 		c.timer.mu.Unlock()
-		time.Sleep(d)
-		synctest.Wait()
+		synctest.Sleep(d)
 	}
 }
 

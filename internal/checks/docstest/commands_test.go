@@ -61,7 +61,7 @@ func testFunctions(t *testing.T, module, args string) (names []string) {
 		target.BuildTags = strings.Split(tags[1], ",")
 	}
 
-	for _, arg := range strings.Fields(args) {
+	for arg := range strings.FieldsSeq(args) {
 		if arg != "." && !strings.HasPrefix(arg, "./") {
 			continue
 		}

@@ -237,8 +237,7 @@ func TestWorkerRunsOnOnePodAndMovesOn(t *testing.T) {
 		assert.False(t, running[1].Load())
 
 		stopFirst()
-		time.Sleep(time.Second)
-		synctest.Wait()
+		synctest.Sleep(time.Second)
 		assert.False(t, running[0].Load())
 		assert.True(t, running[1].Load())
 	})

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"runtime"
 	"slices"
 	"strconv"
@@ -72,8 +71,7 @@ func (d *deployment) promote(runID string) {
 func (d *deployment) commandsIn(period time.Duration) int {
 	synctest.Wait()
 	before := d.store.Servers[0].CommandCount()
-	time.Sleep(period)
-	synctest.Wait()
+	synctest.Sleep(period)
 	return d.store.Servers[0].CommandCount() - before
 }
 
@@ -110,10 +108,6 @@ func TestClaimsFollowAClusterThroughTwoFailovers(t *testing.T) {
 		var master atomic.Int32
 		connect := func(link *bubble.Link) redis.UniversalClient {
 			o := link.ClusterOptions()
-			o.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
-				_, port, _ := strings.Cut(addr, ":") // go-redis 9.22 removes a loopback host from these slots
-				return link.Dial(ctx, network, "127.0.0.1:"+port)
-			}
 			o.ClusterSlots = func(context.Context) ([]redis.ClusterSlot, error) {
 				return []redis.ClusterSlot{{End: 16383, Nodes: []redis.ClusterNode{{Addr: o.Addrs[master.Load()]}}}}, nil
 			}

@@ -219,7 +219,7 @@ func (w *Wait) pause(ctx context.Context, stage Stage, left time.Duration) bool 
 }
 
 // Retry repeats call for as long as w.Again allows, and returns the last result.
-func Retry[T any](ctx context.Context, w *Wait, stage Stage, call func() (T, error)) (T, error) {
+func (w *Wait) Retry[T any](ctx context.Context, stage Stage, call func() (T, error)) (T, error) {
 	for {
 		result, err := call()
 		retry := w.Again(ctx, stage, err)

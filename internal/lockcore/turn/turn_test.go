@@ -129,8 +129,7 @@ func TestCallerLeavesOnceIfItsDeadlineAndWaitEndTogether(t *testing.T) {
 			defer cancel()
 			w := enter(ctx, &q, 1, time.Second)
 
-			time.Sleep(time.Second)
-			synctest.Wait()
+			synctest.Sleep(time.Second)
 			require.True(t, w.done)
 			if !errors.Is(w.err, errCancelled) {
 				requireDenied(t, w.err, lock.ErrBusy, 1)

@@ -158,7 +158,7 @@ func describeForeign(v reflect.Value) (s source, known bool) {
 		sawChunk := anySet(field(v, "src"), "n", "buf", "checkEnd")
 		return source{kind: network, started: sawChunk || anySet(v, "sawEOF"), noChunk: !sawChunk}, true
 
-	case "http.http2requestBody", "http2.requestBody":
+	case "http2.requestBody":
 		return source{received: field(field(v, "stream"), "bodyBytes")}, true
 
 	case "http3.requestBody": // quic-go; without a length, the counter falls from 0

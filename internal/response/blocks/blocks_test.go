@@ -24,7 +24,7 @@ func TestElasticLimit(t *testing.T) {
 
 		var b blocks.Buffer
 		for limit.Allows(&b) {
-			blocks.Write(&b, block)
+			b.Write(block)
 			b.Pack(b.Size())
 		}
 		assert.InEpsilon(t, tt.allowed, b.Size(), 0.1, name)
@@ -52,7 +52,7 @@ func TestCompressKeepsBlocksOfEqualLengthApart(t *testing.T) {
 // A block that Parse accepts either yields all its bytes or fails.
 func FuzzParse(f *testing.F) {
 	var b blocks.Buffer
-	blocks.Write(&b, strings.Repeat("token ", 500))
+	b.Write(strings.Repeat("token ", 500))
 	b.Flush()
 	f.Add(string(b.Blocks()[0].Append(nil)))
 	f.Add(string(b.Blocks()[0].Compress().Append(nil)))
@@ -98,7 +98,7 @@ func TestSharingBuffersKeepTheirOwnBytes(t *testing.T) {
 					writes = []string{event + event}
 				}
 				for _, p := range writes {
-					blocks.Write(&buffers[i], p)
+					buffers[i].Write(p)
 					want[i].WriteString(p)
 				}
 			}
@@ -123,9 +123,9 @@ func TestBuffersWithTheSameBytesUseOneArray(t *testing.T) {
 	shared := new(blocks.Shared)
 	first, second := blocks.Buffer{Shared: shared}, blocks.Buffer{Shared: shared}
 	for range 10 {
-		blocks.Write(&first, "one")
-		blocks.Write(&first, "two")
-		blocks.Write(&second, "onetwo")
+		first.Write("one")
+		first.Write("two")
+		second.Write("onetwo")
 		require.Same(t, &first.Blocks()[0].Data[0], &second.Blocks()[0].Data[0])
 	}
 }

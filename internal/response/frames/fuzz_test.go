@@ -18,7 +18,7 @@ func FuzzFrame(f *testing.F) {
 	header := http.Header{"Content-Type": {"text/plain"}}
 	for _, frame := range []frames.Frame{
 		"", frames.Deadline + "1.5s", frames.Last(nil, header), frames.Last(middleware.ErrRunFailed, nil),
-		frames.Last(&middleware.DeniedError{Denial: middleware.Denial{Reason: middleware.Busy, Header: header, Err: io.EOF}}, nil),
+		frames.Last(&middleware.DeniedError{Reason: middleware.Busy, Header: header, Err: io.EOF}, nil),
 		frames.Encode(frames.Head, &transcript.Head{Status: http.StatusOK, Header: transcript.Diff(nil, header)}),
 	} {
 		f.Add(string(frame))

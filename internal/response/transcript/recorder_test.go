@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -58,9 +59,7 @@ func record(t *testing.T, w http.ResponseWriter) *recording {
 // copyTo returns the response of a follower whose outer middleware has set the header h.
 func (r *recording) copyTo(t *testing.T, h http.Header) (*httptest.ResponseRecorder, error) {
 	w := httptest.NewRecorder()
-	for name, lines := range h {
-		w.Header()[name] = lines
-	}
+	maps.Copy(w.Header(), h)
 
 	reader := newReader(t, r.transcript)
 	head, err := reader.Head(t.Context())

@@ -36,11 +36,6 @@ func writeInBackground(tr *transcript.Transcript, size int) (written func() int)
 	return func() int { return int(total.Load()) }
 }
 
-func sleepAndWait(d time.Duration) {
-	time.Sleep(d)
-	synctest.Wait()
-}
-
 func TestWriterWritesAheadUpToTheLimitAndDropsNoReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const keep, size = 256 * kib, 1024 * kib
@@ -52,10 +47,10 @@ func TestWriterWritesAheadUpToTheLimitAndDropsNoReader(t *testing.T) {
 		synctest.Wait()
 		start, _, err := ahead.Next(t.Context())
 		require.NoError(t, err)
-		sleepAndWait(stallLimit - time.Nanosecond)
+		synctest.Sleep(stallLimit - time.Nanosecond)
 		assert.Equal(t, len(start)+64*kib, written())
 
-		sleepAndWait(time.Hour)
+		synctest.Sleep(time.Hour)
 		assert.InDelta(t, keep, written(), 2*kib)
 
 		rest := make(chan copied)
@@ -84,7 +79,7 @@ func TestLargeWriteBeyondTheLimitDropsNoPausedReader(t *testing.T) {
 			require.NoError(t, err)
 			received += len(p)
 		}
-		sleepAndWait(time.Hour)
+		synctest.Sleep(time.Hour)
 
 		assert.Equal(t, io.EOF, read(t.Context(), behind).err)
 	})
@@ -98,15 +93,15 @@ func TestReaderIsCatchingUpOnlyUntilItPausesAgain(t *testing.T) {
 		reader := newReader(t, tr)
 		writeInBackground(tr, plenty)
 
-		sleepAndWait(stallLimit)
+		synctest.Sleep(stallLimit)
 		assert.False(t, tr.CatchingUp(maxPause))
 
 		_, _, err := reader.Next(t.Context())
 		require.NoError(t, err)
-		sleepAndWait(maxPause - time.Nanosecond)
+		synctest.Sleep(maxPause - time.Nanosecond)
 		assert.True(t, tr.CatchingUp(maxPause))
 
-		sleepAndWait(time.Nanosecond)
+		synctest.Sleep(time.Nanosecond)
 		assert.False(t, tr.CatchingUp(maxPause))
 	})
 }
@@ -153,7 +148,7 @@ func TestWriterLeavesMemoryForOtherResponsesInAStall(t *testing.T) {
 			tr.Complete(nil)
 		}()
 
-		sleepAndWait(time.Hour)
+		synctest.Sleep(time.Hour)
 		assert.True(t, pool.NearlyFull())
 		assert.False(t, pool.Full())
 	})
@@ -167,7 +162,7 @@ func TestSlowReaderStillSetsThePace(t *testing.T) {
 		written := writeInBackground(tr, plenty/2)
 
 		for received := 0; received < plenty/2; {
-			sleepAndWait(stallLimit - time.Second)
+			synctest.Sleep(stallLimit - time.Second)
 			assert.LessOrEqual(t, written(), received+64*kib)
 
 			p, _, err := slow.Next(t.Context())
@@ -189,7 +184,7 @@ func TestWriterThatRenewsItsDeadlineDoesNotWriteAhead(t *testing.T) {
 			for range deadlines {
 				tr.SetWriteDeadline(time.Now().Add(time.Hour))
 			}
-			sleepAndWait(stallLimit)
+			synctest.Sleep(stallLimit)
 			assert.Equal(t, want, written(), "%d deadlines", deadlines)
 		})
 	}
@@ -204,7 +199,7 @@ func TestWriterThatClearsItsDeadlineWritesAhead(t *testing.T) {
 		tr.SetWriteDeadline(time.Time{})
 
 		written := writeInBackground(tr, plenty/2)
-		sleepAndWait(stallLimit)
+		synctest.Sleep(stallLimit)
 		assert.Equal(t, plenty/2, written())
 	})
 }

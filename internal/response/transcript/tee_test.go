@@ -302,9 +302,9 @@ func (failingHijacker) Hijack() (net.Conn, *bufio.ReadWriter, error) { return ni
 // bodyOf returns a body with flush points at the given offsets.
 func bodyOf(text string, offsets ...int64) (b blocks.Buffer) {
 	for _, offset := range offsets {
-		blocks.Write(&b, text[b.Size():offset])
+		b.Write(text[b.Size():offset])
 		b.Flush()
 	}
-	blocks.Write(&b, text[b.Size():])
+	b.Write(text[b.Size():])
 	return b
 }

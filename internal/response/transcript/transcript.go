@@ -89,14 +89,14 @@ func (t *Transcript) Commit(h Head) {
 
 // Write appends to the body, unless the transcript has ended. It keeps a copy of p and does not
 // fail.
-func (t *Transcript) Write(p []byte) (int, error) { return appendTo(t, p) }
+func (t *Transcript) Write(p []byte) (int, error) { return t.append(p) }
 
 // WriteString is like Write.
-func (t *Transcript) WriteString(s string) (int, error) { return appendTo(t, s) }
+func (t *Transcript) WriteString(s string) (int, error) { return t.append(s) }
 
-// appendTo adds p to the body and wakes the readers. It then compresses and discards old blocks,
+// append adds p to the body and wakes the readers. It then compresses and discards old blocks,
 // and waits if the writer is too far ahead.
-func appendTo[T []byte | string](t *Transcript, p T) (int, error) {
+func (t *Transcript) append[T []byte | string](p T) (int, error) {
 	if len(p) == 0 {
 		return 0, nil
 	}
@@ -107,7 +107,7 @@ func appendTo[T []byte | string](t *Transcript, p T) (int, error) {
 	}
 
 	before := t.body.Size()
-	blocks.Write(&t.body, p)
+	t.body.Write(p)
 	t.wakeReaders()
 
 	t.pack(before)

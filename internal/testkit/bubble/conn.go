@@ -92,14 +92,7 @@ func (c *conn) Write(p []byte) (int, error) {
 }
 
 // Close lets the peer read what was already written, as TCP does.
-//
-// Close does nothing outside the bubble. The Lockers close a connection that go-redis has dropped
-// in a runtime.AddCleanup function, which must not use the bubble's channels.
 func (c *conn) Close() error {
-	if !inBubble() {
-		return nil
-	}
-
 	c.route.mu.Lock()
 	defer c.route.mu.Unlock()
 	if c.err == nil {

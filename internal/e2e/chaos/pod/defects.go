@@ -88,7 +88,7 @@ type impatientRecorder struct{ middleware.Recorder }
 func (i impatientRecorder) Claim(w http.ResponseWriter, r *http.Request, e middleware.Entry, fence uint64) (middleware.Claim, error) {
 	claim, err := i.Recorder.Claim(w, r, e, fence)
 	if errors.Is(err, middleware.ErrInProgress) {
-		err = &middleware.DeniedError{Denial: middleware.Denial{Reason: middleware.OutcomeUnknown}}
+		err = &middleware.DeniedError{Reason: middleware.OutcomeUnknown}
 	}
 	return claim, err
 }
