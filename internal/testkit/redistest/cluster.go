@@ -12,10 +12,11 @@ import (
 )
 
 // A Cluster is a Redis Cluster of three masters with one replica each. Addrs, Servers and Client
-// may be called from any goroutine. The other methods must be called from the test's goroutine,
-// like those of [Server].
+// may be called from any goroutine, except while a node is added or removed. The other methods must
+// be called from the test's goroutine, like those of [Server].
 type Cluster struct {
 	t       testing.TB
+	config  []string // of every node
 	servers []*Server
 	ids     map[*Server]string
 }
@@ -33,15 +34,12 @@ type Cluster struct {
 // then discards the data that the master has lost.
 func StartCluster(t testing.TB, config ...string) *Cluster {
 	t.Helper()
-	c := &Cluster{
-		t: t,
-		servers: start(t, 2*len(shards), standalone, slices.Concat([]string{
-			"cluster-enabled yes", // its bus is on the port plus 10000
-			"cluster-node-timeout 2000",
-			"cluster-replica-validity-factor 0",
-		}, replicated, config)),
-		ids: make(map[*Server]string),
-	}
+	config = slices.Concat([]string{
+		"cluster-enabled yes", // its bus is on the port plus 10000
+		"cluster-node-timeout 2000",
+		"cluster-replica-validity-factor 0",
+	}, replicated, config)
+	c := &Cluster{t: t, config: config, servers: start(t, 2*len(shards), standalone, config), ids: make(map[*Server]string)}
 
 	ctx, cancel := context.WithTimeout(context.Background(), failoverTimeout)
 	defer cancel()
@@ -98,12 +96,8 @@ func (c *Cluster) form(ctx context.Context) error {
 // complete returns nil when all nodes report the state that StartCluster documents.
 func (c *Cluster) complete(ctx context.Context) error {
 	for _, s := range c.servers {
-		info, err := s.client.ClusterInfo(ctx).Result()
-		if err != nil {
+		if err := s.checkClusterState(ctx); err != nil {
 			return err
-		}
-		if !strings.Contains(info, "cluster_state:ok") {
-			return fmt.Errorf("%s reports %s", s.Addr(), info)
 		}
 	}
 
@@ -126,6 +120,18 @@ func (c *Cluster) complete(ctx context.Context) error {
 		if err := inSync(ctx, master, replica); err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// checkClusterState returns nil if the node serves commands.
+func (s *Server) checkClusterState(ctx context.Context) error {
+	info, err := s.client.ClusterInfo(ctx).Result()
+	if err != nil {
+		return err
+	}
+	if !strings.Contains(info, "cluster_state:ok") {
+		return fmt.Errorf("%s reports %s", s.Addr(), info)
 	}
 	return nil
 }

@@ -20,6 +20,7 @@ type node struct {
 	master    string // id of a replica's master
 	epoch     int64  // configuration epoch; the higher one wins a disputed slot
 	connected bool
+	failed    bool     // whether a majority of the masters has agreed that the node is down
 	slots     [][2]int // ranges of slots, as first and last slot
 }
 
@@ -98,6 +99,7 @@ func parseView(text string) (view, error) {
 			id:        f[0],
 			self:      strings.HasPrefix(f[2], "myself"),
 			connected: f[7] == "connected",
+			failed:    slices.Contains(strings.Split(f[2], ","), "fail"),
 		}
 		if f[3] != "-" {
 			n.master = f[3]
