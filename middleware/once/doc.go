@@ -9,7 +9,7 @@
 //
 // The ID must name the work, and not the message. Acknowledge the message if err is nil, and try
 // again after a pause otherwise. After [ErrOutcomeUnknown] or the last attempt, move the message to a
-// dead-letter queue.
+// dead-letter queue. The manual has a complete consumer for asynq.
 //
 // If the function fails between two writes, the next call repeats the first write. To prevent that,
 // give each write its own Do and ID. WithoutCancel keeps SIGTERM from stopping the function. At

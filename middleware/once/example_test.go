@@ -24,8 +24,8 @@ func Example() {
 
 	ctx := context.Background() // in production: the consumer's context, which SIGTERM cancels
 
-	for range 2 { // The queue delivers the message twice.
-		number, replayed, err := once.Do(context.WithoutCancel(ctx), runner, "message-42", sendInvoice)
+	for range 2 { // Two messages ask for the same invoice.
+		number, replayed, err := once.Do(context.WithoutCancel(ctx), runner, "inv-42", sendInvoice)
 		fmt.Println(number, replayed, err)
 	}
 	// Output:

@@ -11,7 +11,7 @@ import (
 // whether the function is still running. A claim without a holder can count as running for five
 // more seconds, because its result can arrive late after an outage. The Runner logs each unknown outcome:
 //
-//	WARN reqlock: denied key=once:invoices:msg-42 reason=outcome_unknown err="operation 3q2-7wEj…"
+//	WARN reqlock: denied key=once:invoices:inv-42 reason=outcome_unknown err="operation 3q2-7wEj…"
 //
 // The ID is the part of the key after the Runner's name. For a long or binary ID the key has a
 // digest, which works in place of the ID. The operation is the result of [OperationID].

@@ -3,6 +3,7 @@ package docstest_test
 import (
 	"context"
 	"errors"
+	"io"
 	"log"
 	"log/slog"
 	"regexp"
@@ -28,6 +29,7 @@ import (
 )
 
 // This file holds the code of docs/reference/once.md. The comment of package once has the nightly job too.
+// The consumer for asynq is in internal/e2e/queues.
 
 func onceConsume(ctx context.Context, locks lock.Locker, invoiceID string, sendInvoice func(context.Context) (int, error)) error {
 	runner, err := once.New(locks, "invoices", 7*24*time.Hour)
@@ -43,10 +45,25 @@ func TestConsumerFinishesItsMessageAfterSIGTERM(t *testing.T) {
 		locks := memlock.New()
 		var invoice twoWrites
 
-		_ = onceConsume(cancelledBetweenWrites(t), locks, "message", invoice.runWithResult)
-		require.NoError(t, onceConsume(t.Context(), locks, "message", invoice.runWithResult))
+		_ = onceConsume(cancelledBetweenWrites(t), locks, "invoice", invoice.runWithResult)
+		require.NoError(t, onceConsume(t.Context(), locks, "invoice", invoice.runWithResult))
 		invoice.assertRuns(t, 1)
 	})
+}
+
+func TestMessagesNameACloseDuringAJob(t *testing.T) {
+	var logged strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
+	locks := openRedsync(t, redistest.Start(t).Addr())
+
+	err := onceConsume(t.Context(), locks, "invoice", func(ctx context.Context) (int, error) {
+		require.NoError(t, locks.(io.Closer).Close())
+		return 0, context.Cause(ctx)
+	})
+	assert.ErrorIs(t, err, once.ErrOutcomeUnknown)
+	assert.ErrorContains(t, err, "the Locker was closed")
+	assert.Contains(t, logged.String(), "for every job before you call Close")
 }
 
 func newReportRunner(t *testing.T, locks lock.Locker) *once.Runner {
@@ -399,7 +416,7 @@ func TestRepeatedMessageInsertsOneInvoice(t *testing.T) {
 	require.NoError(t, err)
 
 	for _, repeated := range []bool{false, true} {
-		invoice, replayed, err := onceInTransaction(t.Context(), runner, pool, "message")
+		invoice, replayed, err := onceInTransaction(t.Context(), runner, pool, "order")
 		require.NoError(t, err)
 		require.EqualValues(t, 1, invoice)
 		require.Equal(t, repeated, replayed)
