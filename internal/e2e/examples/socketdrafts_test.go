@@ -225,6 +225,42 @@ func TestSocketPageOffersToResendAfterAFailureOrAnEmptyAnswer(t *testing.T) {
 	b.hasText("#text", "")
 }
 
+func TestSocketPageWithdrawsAQuestionThatAnotherWindowHasAskedAgain(t *testing.T) {
+	for name, comeBack := range map[string]func(tab){
+		"focus":  tab.focus,
+		"reload": func(b tab) { b.do(chromedp.Reload()) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := startSocketSite(t)
+			b := s.tab
+			second := s.open("1")
+			askAgain := func(question, answer string) {
+				b.hasText("#text", question)
+				s.untilKeysHeld(0)
+				second.say(question)
+				s.nextCall().finish(answer)
+				second.until(ready)
+				comeBack(b)
+			}
+
+			// The new attempt replaces a turn without text.
+			b.say("hi")
+			call := s.nextCall()
+			b.warnsOnClose(false) // The page has seen its question in the history.
+			close(call.words)
+			askAgain("hi", "two")
+			b.endsWith("hi", "two")
+			b.hasText("#text", "")
+
+			// The history keeps an incomplete answer.
+			close(s.begin("more").words)
+			askAgain("more", "three")
+			b.endsWith("hi", "two", "more", "one ", socketFailed, "more", "three")
+			b.hasText("#text", "")
+		})
+	}
+}
+
 func TestSocketPageReportsACrashWithoutAModelCall(t *testing.T) {
 	s := startSocketSite(t)
 	b := s.tab
