@@ -4,9 +4,12 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/chromedp/cdproto/input"
 	"github.com/chromedp/chromedp"
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
 const chatIsIdle = `!document.querySelector("#send").disabled`
@@ -92,6 +95,32 @@ func TestButtonsDoNotLoseTheFocus(t *testing.T) {
 	b.click("[data-race=users]")
 	b.until(lanesAre(guarded, "[data-state=answering]", 2))
 	assert.Equal(t, []string{"Two users"}, b.texts("button:enabled:focus"))
+}
+
+// pressEnterAt sends an Enter to the element that has the focus. The page sees the given time, also on a busy machine.
+func (b *browser) pressEnterAt(at time.Time) {
+	b.t.Helper()
+	event := input.DispatchKeyEventParams{Type: "keyDown", Key: "Enter", Text: "\r", Timestamp: input.TimeSinceEpoch(at.UnixMilli()) / 1000}
+	_, err := chromedp.Call(b.ctx, input.DispatchKeyEvent, event)
+	require.NoError(b.t, err)
+}
+
+func TestTwoPressesOfEnterOnStopDoNotSendTheDraft(t *testing.T) {
+	parallel(t)
+	b := openPage(t, startPod(t, "-model-delay", "1h"))
+	b.say("hello")
+	b.untilAnswer("", "leader: answering…")
+	b.do(chromedp.SendKeys(chromedp.CSS("#text"), "a draft\t"))
+
+	first := time.Now()
+	b.pressEnterAt(first)
+	b.untilAnswer("", "stopped")
+	b.until(chatIsIdle)
+	b.pressEnterAt(first.Add(300 * time.Millisecond))
+	require.Equal(t, []string{"hello"}, b.texts(".user p"))
+
+	b.pressEnterAt(time.Now().Add(500 * time.Millisecond))
+	assert.Equal(t, []string{"hello", "a draft"}, b.texts(".user p"))
 }
 
 func TestLogFollowsAnAnswerOnlyFromItsEnd(t *testing.T) {

@@ -50,6 +50,21 @@ func (b tab) pressEnterAt(at time.Time) {
 	b.enterDown(input.DispatchKeyEventParams{Timestamp: input.TimeSinceEpoch(at.UnixMilli()) / 1000})
 }
 
+// pressEnterLater sends an Enter that comes too late to be the second half of a double press.
+func (b tab) pressEnterLater() {
+	b.t.Helper()
+	b.pressEnterAt(time.Now().Add(time.Second))
+}
+
+// pressEnterOn presses Enter on a button, and returns the time for the second half of a double press.
+func (b tab) pressEnterOn(selector string) (second time.Time) {
+	b.t.Helper()
+	b.do(chromedp.Focus(chromedp.CSS(selector)))
+	first := time.Now()
+	b.pressEnterAt(first)
+	return first.Add(300 * time.Millisecond)
+}
+
 // enterDown replaces chromedp.KeyEvent, which sends the text as a separate event that a page cannot cancel.
 func (b tab) enterDown(event input.DispatchKeyEventParams) {
 	b.t.Helper()
@@ -69,7 +84,7 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 			b.hasText("#text", "hi")
 			assert.EqualValues(t, 1, s.posts.Load())
 
-			b.do(chromedp.KeyEvent("\r"))
+			b.pressEnterLater()
 			s.nextCall().finish("one")
 			b.endsWith("hi", "one")
 		},
@@ -86,7 +101,7 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 			b.enter(code)
 			b.pressEnterWithoutSending()
 
-			b.do(chromedp.KeyEvent("\r"))
+			b.pressEnterLater()
 			call := s.nextCall()
 			assert.Equal(t, code, call.body.Get("messages.0.content").Str)
 			call.finish("one")
@@ -167,6 +182,51 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 
 			b.doubleClick("#stop")
 			b.endsWith("hi", "Stopped.")
+			b.hasText("#text", "a draft")
+		},
+		"two presses of Enter on Stop do not send the draft": func(t *testing.T, s *site, b tab) {
+			begin(s, b)
+			b.typeOn("a draft")
+
+			second := b.pressEnterOn("#stop")
+			b.endsWith("hi", "one ", "Stopped.")
+			b.pressEnterAt(second)
+			b.hasText("#text", "a draft")
+		},
+		"two presses of Enter on Stop do not resend a waiting message": func(t *testing.T, s *site, b tab) {
+			b.until(ready)
+			begin(s, s.open("1"))
+			b.say("mine")
+			s.until(func() bool { return len(s.redis.Keys("reqlock:*:queue")) == 1 })
+
+			second := b.pressEnterOn("#stop")
+			b.endsWith("mine", "Stopped.")
+			b.pressEnterAt(second)
+			b.hasText("#text", "mine")
+		},
+		"an Enter that comes too late for Stop does not send the draft": func(t *testing.T, s *site, b tab) {
+			call := begin(s, b)
+			b.typeOn("a draft")
+			b.do(chromedp.KeyEvent("\t"))
+			b.until(`document.activeElement.id === "stop"`)
+
+			late := time.Now().Add(300 * time.Millisecond)
+			call.finish("two")
+			b.endsWith("hi", "one two")
+			b.pressEnterAt(late)
+			b.hasText("#text", "a draft")
+		},
+		"two presses of Enter on New chat do not send the draft": func(t *testing.T, s *site, b tab) {
+			b.until(ready)
+			b.enter("a draft")
+
+			second := b.pressEnterOn("#new")
+			s.until(func() bool { // Polling inside the page would fail during the navigation.
+				loaded, _ := chromedp.Run(b.ctx, chromedp.Evaluate[bool](ready+` && location.search !== "?chat=1"`))
+				return loaded
+			})
+			b.until(`document.activeElement.id === "text"`)
+			b.pressEnterAt(second)
 			b.hasText("#text", "a draft")
 		},
 		"a tab catches up when it gets the focus": func(t *testing.T, s *site, b tab) {

@@ -164,17 +164,15 @@ func TestChatPagesClaimOnlyWhatHasHappened(t *testing.T) {
 			b.until(ready)
 			s.nextFailure.Store(&wrongKey)
 			b.enter("hi")
-			b.run(`document.querySelector("#send").focus()`)
-			first := time.Now()
-			b.pressEnterAt(first)
+			second := b.pressEnterOn("#send")
 			s.nextCall()
 			b.endsWith("hi", unavailable)
 			b.hasText("#text", "hi")
 
-			b.pressEnterAt(first.Add(300 * time.Millisecond))
+			b.pressEnterAt(second)
 			b.endsWith("hi", unavailable)
 
-			b.pressEnterAt(first.Add(600 * time.Millisecond))
+			b.pressEnterAt(time.Now().Add(500 * time.Millisecond))
 			s.nextCall().finish("one")
 			b.endsWith("hi", "one")
 		},

@@ -179,12 +179,10 @@ func TestSocketPageDoesNotRepeatAQuickFailure(t *testing.T) {
 	b.hasText("#text", "hi")
 
 	s.nextFailure.Store(&serverError)
-	b.run(`document.querySelector("#send").focus()`)
-	first := time.Now()
-	b.pressEnterAt(first)
+	second := b.pressEnterOn("#send")
 	s.nextCall()
 	b.endsWith("hi", socketFailed)
-	b.pressEnterAt(first.Add(300 * time.Millisecond))
+	b.pressEnterAt(second)
 	b.hasText("#text", "hi")
 
 	b.doubleClick("#send")
