@@ -1,6 +1,7 @@
 package main
 
 import (
+	"path"
 	"testing"
 	"time"
 
@@ -14,20 +15,34 @@ type backend struct {
 	faults   []fault
 	recovery time.Duration // documented time for which a key can stay blocked after a fault
 
-	committed func() []string // returns History.Committed; nil without transactions
-	spared    *[]string       // History.Fault.Spared, which a fault sets; nil without shards
+	loadFaults func(*load) []fault // further faults, which start requests; can be nil
+	committed  func() []string     // returns History.Committed; nil without transactions
+	shards     *history.Shards     // effect of the current fault, which sets it; nil without shards
 }
 
-var backends = map[string]func(testing.TB) backend{
-	"redis":       startRedis,
-	"singleshard": startRedis,
-	"sentinel":    startSentinel,
-	"cluster":     startCluster,
-	"quorum":      startQuorum,
-	"redsync":     startRedsync,
-	"postgres":    startPostgres,
-	"zookeeper":   startZooKeeper,
+// A setup is a back end with one of its Lockers.
+type setup struct {
+	backend string
+	locker  string // "" if the back end is not Redis
 }
+
+func (s setup) String() string { return path.Join(s.backend, s.locker) }
+
+// backends has the function that starts each back end, and its Lockers. The first Locker is the default.
+var backends = map[string]struct {
+	start   func(testing.TB, setup) backend
+	lockers []string
+}{
+	"redis":       {startRedis, redisLockers},
+	"singleshard": {startRedis, []string{history.Redislock}},
+	"sentinel":    {startSentinel, redisLockers},
+	"cluster":     {startCluster, redisLockers},
+	"quorum":      {startQuorum, redisLockers},
+	"postgres":    {startPostgres, []string{""}},
+	"zookeeper":   {startZooKeeper, []string{""}},
+}
+
+var redisLockers = []string{history.Redislock, history.Redsynclock}
 
 func await(t testing.TB, what string, done func() bool) {
 	for deadline := time.Now().Add(time.Minute); !done(); time.Sleep(pollInterval) {

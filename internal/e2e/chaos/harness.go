@@ -35,7 +35,7 @@ func startHarness(t testing.TB, o options) *harness {
 	}
 	t.Cleanup(func() { _ = journal.Close() })
 	h := &harness{
-		t: t, backend: backends[o.backend](t),
+		t: t, backend: backends[o.backend].start(t, o.setup),
 		journal: history.NewJournalReader(journal), register: &register{pending: make(map[string]history.Swap)},
 	}
 	server := httptest.NewServer(h.register)
@@ -45,6 +45,7 @@ func startHarness(t testing.TB, o options) *harness {
 
 	config := h.backend.config
 	config.Backend, config.Break, config.Journal, config.Register = o.backend, o.defect, journal.Name(), server.URL
+	config.Locker = o.locker
 	config.Provider = provider.URL
 	h.config = config
 	h.workloads = slices.DeleteFunc(slices.Clone(workloads), func(w workload) bool { return !config.Supports(w.route) })
@@ -76,6 +77,9 @@ func (h *harness) record(o options) *history.History {
 		injected []history.Fault
 		results  = &audit{load: load, audited: make(map[string]bool)}
 	)
+	if h.backend.loadFaults != nil {
+		kinds = append(kinds, h.backend.loadFaults(load)...)
+	}
 	kinds = slices.DeleteFunc(kinds, func(f fault) bool { return !strings.Contains(f.name, o.fault) })
 	if len(kinds) == 0 {
 		h.t.Fatalf("-fault %q: no fault of %s has such a name", o.fault, o.backend)
@@ -90,7 +94,7 @@ func (h *harness) record(o options) *history.History {
 		time.Sleep(between(random, history.TTL/4, history.TTL/2))
 		f := h.inject(kinds[order[0]], random)
 		injected = append(injected, f)
-		h.t.Logf("%s %4.0fs %7d requests  %-27s lasted %.1fs, recovery %.1fs", time.Now().Format(time.TimeOnly),
+		h.t.Logf("%s %4.0fs %7d requests  %-34s lasted %.1fs, recovery %.1fs", time.Now().Format(time.TimeOnly),
 			time.Since(start).Seconds(), len(load.recorded()), f.Name, (f.To - f.From).Seconds(), f.Recovery.Seconds())
 		results.retryNew()
 	}
@@ -102,6 +106,7 @@ func (h *harness) record(o options) *history.History {
 		}
 	}
 	recorded := &history.History{Runs: h.runs(), Responses: load.recorded(), Retries: results.retries, Swaps: h.register.completed(), Faults: injected, Stalls: stalls()}
+	recorded.Unfenced = !h.config.HasFences()
 	if h.backend.committed != nil {
 		recorded.Committed = h.backend.committed()
 	}
@@ -113,8 +118,8 @@ func (h *harness) inject(kind fault, random *rand.Rand) history.Fault {
 	f.From = history.Now()
 	kind.inject(random)
 	f.To = history.Now()
-	if spared := h.backend.spared; spared != nil {
-		f.Spared, *spared = *spared, nil
+	if shards := h.backend.shards; shards != nil {
+		f.Shards, *shards = *shards, history.Shards{}
 	}
 	for i, p := range h.pods {
 		if p.killed >= f.From {

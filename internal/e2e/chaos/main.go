@@ -7,6 +7,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -28,7 +29,7 @@ var (
 )
 
 type options struct {
-	backend  string
+	setup
 	defect   string
 	fault    string
 	duration time.Duration
@@ -40,6 +41,7 @@ func main() {
 	var o options
 	flag.CommandLine = flag.NewFlagSet("scripts/chaos", flag.ExitOnError)
 	flag.StringVar(&o.backend, "backend", "redis", "back end: "+backendNames)
+	flag.StringVar(&o.locker, "locker", "", "Locker on a Redis back end: redislock (default), redsynclock")
 	flag.StringVar(&o.defect, "break", "", "deliberate defect that the checks must find: "+strings.Join(defects, ", "))
 	flag.StringVar(&o.fault, "fault", "", "text that the name of each fault must contain")
 	flag.DurationVar(&o.duration, "d", time.Minute, "time during which new faults start")
@@ -50,6 +52,7 @@ func main() {
 		fmt.Fprintln(os.Stderr, "chaos:", err)
 		os.Exit(2)
 	}
+	o.locker = cmp.Or(o.locker, backends[o.backend].lockers[0])
 	if o.seed == 0 {
 		o.seed = 1 + rand.Uint64N(1e9)
 	}
@@ -60,8 +63,10 @@ func (o options) validate(arguments []string) error {
 	switch {
 	case len(arguments) > 0:
 		return fmt.Errorf("unexpected argument %q: see -h", arguments[0])
-	case backends[o.backend] == nil:
+	case backends[o.backend].start == nil:
 		return fmt.Errorf("-backend %q: must be one of %s", o.backend, backendNames)
+	case o.locker != "" && !slices.Contains(backends[o.backend].lockers, o.locker):
+		return fmt.Errorf("-locker %q: the back end %s has no such Locker", o.locker, o.backend)
 	case o.defect != "" && !slices.Contains(defects, o.defect):
 		return fmt.Errorf("-break %q: must be one of %s", o.defect, strings.Join(defects, ", "))
 	case o.duration < 5*time.Second:
@@ -77,7 +82,7 @@ func run(o options) (status int) {
 	t := &console{ctx: ctx}
 	defer t.cleanUp()
 
-	t.Logf("back end %s, %v, seed %d", o.backend, o.duration, o.seed)
+	t.Logf("back end %s, %v, seed %d", o.setup, o.duration, o.seed)
 	h := startHarness(t, o)
 	recorded := h.record(o)
 	if t.Failed() {
@@ -95,9 +100,9 @@ func run(o options) (status int) {
 		}
 	}
 	if len(failed) == 0 {
-		t.Logf("OK: no violation on %s with seed %d", o.backend, o.seed)
+		t.Logf("OK: no violation on %s with seed %d", o.setup, o.seed)
 		return 0
 	}
-	t.Logf("VIOLATION of %s on %s with seed %d", strings.Join(failed, ", "), o.backend, o.seed)
+	t.Logf("VIOLATION of %s on %s with seed %d", strings.Join(failed, ", "), o.setup, o.seed)
 	return 1
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/reqlock/reqlock/internal/e2e/chaos/history"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
 )
@@ -29,17 +30,23 @@ func chaos(t *testing.T, args ...string) (status int, verdict string) {
 
 func TestGuaranteesHold(t *testing.T) {
 	t.Parallel()
-	for backend := range backends {
-		if backend != "redis" && !testkit.Soak {
-			continue
-		}
-		t.Run(backend, func(t *testing.T) {
+	for _, s := range testkit.Size([]setup{{"redis", history.Redislock}}, allSetups()) {
+		t.Run(s.String(), func(t *testing.T) {
 			t.Parallel()
-			status, verdict := chaos(t, "-backend", backend, "-d", testkit.Size("20s", "5m"))
+			status, verdict := chaos(t, "-backend", s.backend, "-locker", s.locker, "-d", testkit.Size("20s", "5m"))
 			require.Regexp(t, "^OK", verdict)
 			require.Zero(t, status)
 		})
 	}
+}
+
+func allSetups() (all []setup) {
+	for name, b := range backends {
+		for _, locker := range b.lockers {
+			all = append(all, setup{name, locker})
+		}
+	}
+	return all
 }
 
 func TestDefectsAreFound(t *testing.T) {
@@ -60,7 +67,7 @@ func TestDefectsAreFound(t *testing.T) {
 }
 
 func TestInvalidArguments(t *testing.T) {
-	for _, args := range [][]string{{"-backend", "etcd"}, {"-break", "all"}, {"-d", "0s"}, {"redis"}} {
+	for _, args := range [][]string{{"-backend", "etcd"}, {"-locker", "pglock"}, {"-break", "all"}, {"-d", "0s"}, {"redis"}} {
 		status, verdict := chaos(t, args...)
 		require.Contains(t, verdict, args[0])
 		require.Equal(t, 2, status)

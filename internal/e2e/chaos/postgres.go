@@ -18,7 +18,7 @@ import (
 )
 
 // startPostgres starts a primary and a standby.
-func startPostgres(t testing.TB) backend {
+func startPostgres(t testing.TB, _ setup) backend {
 	const database, keepWAL = "postgres", "wal_keep_size=256MB"
 	ctx := context.Background()
 	primary := pgtest.Start(t)

@@ -6,7 +6,6 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -18,19 +17,21 @@ import (
 const (
 	allData = history.Locks | history.Records | history.Budgets | history.Pools
 
-	// gracePeriod includes a second, because Redis rounds its uptime.
-	gracePeriod = history.TTL + time.Second
+	// uptimeRounding is the error in the start of a grace period, because Redis rounds its uptime.
+	uptimeRounding = time.Second
+	gracePeriod    = history.TTL + uptimeRounding
 )
 
-// The grace period of redislock protects the locks when a server loses its data.
-func startRedis(t testing.TB) backend   { return startMasters(t, 1, allData&^history.Locks) }
-func startQuorum(t testing.TB) backend  { return startMasters(t, 3, allData&^history.Locks) }
-func startRedsync(t testing.TB) backend { return startMasters(t, 1, allData) }
+func startRedis(t testing.TB, s setup) backend  { return startMasters(t, 1, s.locker) }
+func startQuorum(t testing.TB, s setup) backend { return startMasters(t, 3, s.locker) }
 
-// startMasters starts n independent servers. A restart without data excuses mayLose, except for
-// pools, which have their own grace period.
-func startMasters(t testing.TB, n int, mayLose history.Loss) backend {
+// startMasters starts n independent servers.
+func startMasters(t testing.TB, n int, locker string) backend {
 	servers := redistest.StartMasters(t, n, "appendonly yes")
+	mayLose := history.Records | history.Budgets // pools have their own grace period
+	if locker == history.Redsynclock {
+		mayLose |= history.Locks // it has no grace period if the server has appendonly
+	}
 	restart := func(random *rand.Rand, stop func(*redistest.Server)) {
 		server := pick(random, servers)
 		stop(server)
@@ -46,7 +47,7 @@ func startMasters(t testing.TB, n int, mayLose history.Loss) backend {
 			pauseFault("pause Redis", servers),
 			fillFault(t, func(random *rand.Rand) *redistest.Server { return pick(random, servers) }),
 			{"restart Redis", 0, func(random *rand.Rand) { restart(random, (*redistest.Server).Kill) }},
-			{"restart Redis without data", mayLose &^ history.Pools, func(random *rand.Rand) {
+			{"restart Redis without data", mayLose, func(random *rand.Rand) {
 				restart(random, func(server *redistest.Server) { killAndErase(t, server) })
 			}},
 		},
@@ -82,7 +83,7 @@ func killAndErase(t testing.TB, server *redistest.Server) {
 	}
 }
 
-func startSentinel(t testing.TB) backend {
+func startSentinel(t testing.TB, _ setup) backend {
 	s := redistest.StartSentinel(t)
 	return backend{
 		config:  history.PodConfig{Redis: s.Addrs(), Master: s.Name()},
@@ -101,53 +102,6 @@ func startSentinel(t testing.TB) backend {
 				s.Failover()
 				s.AwaitMaster(old)
 				awaitReplica(t, old)
-			}},
-		},
-	}
-}
-
-func startCluster(t testing.TB) backend {
-	c := redistest.StartCluster(t, "cluster-require-full-coverage no")
-	spared := new([]string)
-	pickShard := func(random *rand.Rand) (key string, master *redistest.Server) {
-		key = pick(random, workloads).key
-		master = c.Owner(key)
-		for _, w := range workloads {
-			if c.Owner(w.key) != master {
-				*spared = append(*spared, w.key)
-			}
-		}
-		return key, master
-	}
-	return backend{
-		config: history.PodConfig{Redis: c.Addrs()}, servers: c.Addrs(), spared: spared,
-		recovery: 2 * history.TTL, // a dead pod can be granted the lock until its queue position expires
-		faults: []fault{
-			fillFault(t, func(random *rand.Rand) *redistest.Server {
-				_, master := pickShard(random)
-				return master
-			}),
-			{"kill a master that returns", allData, func(random *rand.Rand) {
-				key, old := pickShard(random)
-				old.Kill()
-				c.AwaitOwner(key, old)
-				old.Restart()
-				awaitReplica(t, old)
-				time.Sleep(history.TTL) // the pods notice the restart
-			}},
-			{"planned failover", 0, func(random *rand.Rand) { // the master waits for its replica
-				key, old := pickShard(random)
-				c.Failover(old)
-				c.AwaitOwner(key, old)
-				awaitReplica(t, old)
-			}},
-			{"migrate a slot", 0, func(random *rand.Rand) {
-				key, old := pickShard(random)
-				others := slices.DeleteFunc(c.Masters(), func(s *redistest.Server) bool { return s == old })
-				finish := c.BeginMigration(key, pick(random, others))
-				persist(random)
-				finish()
-				c.AwaitOwner(key, old)
 			}},
 		},
 	}

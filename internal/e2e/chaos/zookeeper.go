@@ -9,7 +9,7 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/zktest"
 )
 
-func startZooKeeper(t testing.TB) backend {
+func startZooKeeper(t testing.TB, _ setup) backend {
 	const tickTime = 500 * time.Millisecond
 	ensemble := zktest.StartEnsemble(t)
 	restart := func(random *rand.Rand, servers ...*zktest.Server) {

@@ -28,6 +28,7 @@ func All(h *history.History) (results []Result) {
 		{"register", (*checker).register},
 		{"exclusion", (*checker).exclusion},
 		{"fences", (*checker).fences},
+		{"grace", (*checker).grace},
 		{"leases", (*checker).leases},
 		{"responses", (*checker).responses},
 		{"resume", (*checker).resume},

@@ -68,6 +68,13 @@ func rejectedDuringFault(stalls []history.Span, spared ...string) history.Histor
 	return h
 }
 
+// startedAfterRestart returns a history in which a run gets the key k at 40 ms, and a grace period ends at end.
+func startedAfterRestart(route history.Route, end history.Time, paused string) history.History {
+	h := runs(route, run(1, 40*ms, 40*ms))
+	h.Faults = []history.Fault{{Paused: []string{paused}, Grace: history.Span{To: end}}}
+	return h
+}
+
 // lostAt returns a history in which a run works for two seconds, and then loses its lease.
 func lostAt(at history.Time, faults ...history.Fault) history.History {
 	r := run(1, 0, 2000*ms)
@@ -107,6 +114,11 @@ func TestChecks(t *testing.T) {
 		{"fences", "rising", sequential, 0, 0},
 		{"fences", "equal", runs(history.Lock, run(2, 0, 0), successor), 1, 0},
 		{"fences", "falling", runs(history.Lock, run(3, 0, 0), successor), 1, 0},
+		{"fences", "Locker without fences", history.History{Runs: runs(history.Lock, run(0, 0, 0), run(0, 40*ms, 40*ms)).Runs, Unfenced: true}, 0, 0},
+		{"grace", "during the period", startedAfterRestart(history.Lock, 50*ms, "k"), 1, 0},
+		{"grace", "after the period", startedAfterRestart(history.Lock, 30*ms, "k"), 0, 0},
+		{"grace", "other master", startedAfterRestart(history.Lock, 50*ms, "other"), 0, 0},
+		{"grace", "fallback", startedAfterRestart(history.Fallback, 50*ms, "k"), 0, 0},
 		{"leases", "kept", lostAt(0), 0, 0},
 		{"leases", "lost without a fault", lostAt(2010 * ms), 1, 0},
 		{"leases", "lost on a throttled pod", lostAt(2010*ms, history.Fault{Throttled: true}), 1, 0},
@@ -124,6 +136,7 @@ func TestChecks(t *testing.T) {
 		{"effects", "two commits", history.History{Runs: transactions, Committed: []string{"A", "B"}}, 1, 0},
 		{"effects", "twice", sequential, 1, 0},
 		{"effects", "lost record", withFault(sequential, history.Records, 35*ms), 0, 1},
+		{"effects", "restored claim", withFault(sequential, history.Results, 35*ms), 1, 0},
 		{"results", "replayed", retried(200, "A 0 k ann x", "A 1 k ann x"), 0, 0},
 		{"results", "rejected", retried(409), 1, 0},
 		{"results", "another run", retried(200, "B 0 k ann x", "B 1 k ann x"), 1, 0},

@@ -18,7 +18,7 @@ func (c *checker) effects() {
 	for key, runs := range c.runsBy(c.effectName) {
 		c.Cases++
 		for i, run := range runs[1:] {
-			if !c.excuse(history.Records, runs[i], run) {
+			if !c.excuse(history.Claims, runs[i], run) {
 				c.violation("the Idempotency-Key %s caused %v and %v", key, runs[i], run)
 			}
 		}
@@ -44,7 +44,7 @@ func (c *checker) results() {
 		losesResult := func(f history.Fault) bool {
 			// A transaction stores the result before the client receives it.
 			killed := slices.Contains(f.KilledPods, run.Pod) && run.Request.Route != history.Transaction
-			return killed || f.MayLose&history.Records != 0
+			return killed || f.MayLose&history.Results != 0
 		}
 		if !c.excuseBy(history.Span{From: run.Arrived, To: resp.To}, losesResult) {
 			c.violation("request %s succeeded in %v, but its retry received %d %q instead of a replay", run.Request.Body.Text, run, resp.Status, resp.Reason)

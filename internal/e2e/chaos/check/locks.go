@@ -51,6 +51,9 @@ func (c *checker) exclusion() {
 
 // fences checks that each holder has a higher fence than the previous holder.
 func (c *checker) fences() {
+	if c.Unfenced {
+		return
+	}
 	for key, runs := range c.runsBy(lockName) {
 		for i, run := range runs[1:] {
 			c.Cases++
@@ -60,6 +63,19 @@ func (c *checker) fences() {
 				c.Excused[pausedPod]++
 			default:
 				c.violation("%v held the key %s after %v", run, key, previous)
+			}
+		}
+	}
+}
+
+// grace checks that a master which has lost its locks grants no key during the grace period.
+func (c *checker) grace() {
+	for _, f := range c.Faults {
+		c.Cases += len(f.Paused)
+		for _, run := range c.Runs {
+			paused := slices.Contains(f.Paused, run.Request.Key) && run.Request.Route != history.Fallback
+			if paused && f.Grace.Overlaps(history.Span{From: run.Started, To: run.Started}) {
+				c.violation("%v got the key %s %v after its master had restarted", run, run.Request.Key, run.Started-f.Grace.From)
 			}
 		}
 	}

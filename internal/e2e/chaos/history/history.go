@@ -38,6 +38,7 @@ type History struct {
 	Committed []string // IDs of the runs whose transactions have committed
 	Faults    []Fault
 	Stalls    []Span // times in which the machine did not run the proxies
+	Unfenced  bool   // the Locker has no fences
 }
 
 // A Run is one call of a guarded handler.
@@ -96,14 +97,17 @@ type Loss uint8
 
 // The kinds of data in a back end.
 const (
-	Locks Loss = 1 << iota
-	Records
+	Locks  Loss = 1 << iota
+	Claims      // without its claim, an operation can run again
+	Results
 	Budgets
 	Pools
 
 	// Contact means that some pods cannot reach a store that others can. To those
 	// others, the pods look dead.
 	Contact
+
+	Records = Claims | Results
 )
 
 // A Fault is an injected fault, from its start to its repair.
@@ -113,7 +117,14 @@ type Fault struct {
 	MayLose    Loss // the exceptions that docs/reference/guarantees.md states for this fault
 	Throttled  bool // the fault only slowed down a pod
 	KilledPods []int
-	Spared     []string      // keys on the shards that had no fault
-	Recovery   time.Duration // time from the repair until all keys and pods had served again
-	Stuck      []string      // keys and pods that did not serve again in time
+	Shards
+	Recovery time.Duration // time from the repair until all keys and pods had served again
+	Stuck    []string      // keys and pods that did not serve again in time
+}
+
+// Shards describes how a fault of one master in a Cluster affects the keys.
+type Shards struct {
+	Spared []string // keys that need only other masters
+	Paused []string // keys whose locks the master has lost in a restart
+	Grace  Span     // time in which the master must grant none of Paused
 }

@@ -18,6 +18,12 @@ const (
 	PoolSize       = 8 // slots of each pool
 )
 
+// The Lockers of the Redis back ends.
+const (
+	Redislock   = "redislock"
+	Redsynclock = "redsynclock"
+)
+
 // A Route names a guard of the pods.
 type Route string
 
@@ -71,6 +77,7 @@ type PodConfig struct {
 	Index     int
 	Listen    string
 	Backend   string
+	Locker    string            // Redislock or Redsynclock; "" if the back end is not Redis
 	Break     string            // name of a deliberate defect, or ""
 	Redis     []string          // addresses of the Redis servers or sentinels
 	Master    string            // name of the master under Sentinel
@@ -93,9 +100,29 @@ func (c PodConfig) TTL(route Route) time.Duration {
 	return DefaultTTL
 }
 
+// Grace returns the length of the Locker's grace period after a restart of Redis.
+func (c PodConfig) Grace() time.Duration {
+	switch {
+	case c.Locker == Redsynclock:
+		return DefaultTTL
+	case c.Backend == "cluster":
+		return TTL + clusterStartDelay
+	}
+	return TTL
+}
+
+// clusterStartDelay is the time in which a restarted master of a Cluster refuses all commands. Pods can
+// restore their claims only afterwards.
+const clusterStartDelay = 2 * time.Second
+
+// HasFences reports whether the Locker's leases have fences.
+func (c PodConfig) HasFences() bool { return c.Locker != Redsynclock || c.Backend != "quorum" }
+
 // Supports reports whether the back end has the feature of a route.
 func (c PodConfig) Supports(route Route) bool {
 	switch route {
+	case Register:
+		return c.HasFences()
 	case Transaction:
 		return c.Backend == "postgres"
 	case Rate: // With a Locker outside Redis, each pod counts separately during an outage.

@@ -13,6 +13,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/reqlock/reqlock/internal/e2e/chaos/history"
+	"github.com/reqlock/reqlock/internal/stores"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/join"
 	"github.com/reqlock/reqlock/middleware/lock"
@@ -29,7 +30,7 @@ const retention = time.Hour
 // A product holds the parts of reqlock from which the guards are built.
 type product struct {
 	locks    lock.Locker
-	redis    *redislock.Locker // store for the features that need Redis
+	redis    lock.Locker // store for the features that need Redis
 	sharer   middleware.Sharer
 	recorder middleware.Recorder
 	options  []middleware.Option // additional options of every guard
@@ -48,11 +49,9 @@ type product struct {
 func connect(config history.PodConfig) *product {
 	dial := proxies(config.Proxies).dial
 	store := must(connectRedis(config))
-	p := &product{redis: store, sharer: join.New(nil), recorder: replay.New(store, retention), slotTTL: history.TTL}
+	p := &product{redis: store, sharer: join.New(nil), recorder: must(replay.For(store, retention)), slotTTL: history.TTL}
 	p.provider = &http.Client{Transport: quota.Transport(nil)}
 	switch config.Backend {
-	case "redsync":
-		p.locks = must(redsynclock.New(redis.NewClient(&redis.Options{Addr: config.Redis[0], Dialer: dial})))
 	case "postgres":
 		pool := must(pgxpool.ParseConfig(config.Postgres))
 		pool.ConnConfig.DialFunc = dial
@@ -69,36 +68,68 @@ func connect(config history.PodConfig) *product {
 		}
 		p.locks = must(zklock.New(servers, zklock.WithSessionTimeout(history.SessionTimeout)))
 	default:
-		p.locks, p.sharer = store, join.New(store)
+		p.locks = store
+		p.sharer = sharerAcrossPods(store)
 	}
-	p.closers = append(p.closers, store, p.locks.(io.Closer))
+	p.closers = append(p.closers, store.(io.Closer), p.locks.(io.Closer))
 	return p
 }
 
-func connectRedis(config history.PodConfig) (*redislock.Locker, error) {
-	dial := proxies(config.Proxies).dial
+// sharerAcrossPods returns a Sharer that uses the same store as that of preset.Chat.
+func sharerAcrossPods(l lock.Locker) *join.Sharer {
+	sharer := must(join.For(l))
+	directory := must(stores.Open(l)).Directory
+	if sharer.Across() || directory == nil {
+		return sharer
+	}
+	directory.Subscribe()
+	return must(join.For(directory))
+}
+
+func connectRedis(config history.PodConfig) (lock.Locker, error) {
+	clients := redisClients(config)
+	isQuorum := config.Backend == "quorum"
+	if config.Locker == history.Redsynclock {
+		if isQuorum {
+			return redsynclock.NewQuorum(clients)
+		}
+		return redsynclock.New(clients[0])
+	}
+
 	// By default, the longer TTL of the route Busy would extend the grace period into the next fault.
 	// That route needs no grace period, because its handlers never run during a restart.
-	grace := redislock.WithRestartGrace(history.TTL)
+	options := []redislock.Option{redislock.WithRestartGrace(config.Grace())}
+	if config.Backend == "singleshard" {
+		options = append(options, redislock.WithSingleShard())
+	}
+	if isQuorum {
+		return redislock.NewQuorum(clients, options...)
+	}
+	return redislock.New(clients[0], options...)
+}
+
+// redisClients returns one client, or one for each master of a quorum. Those for Sentinel and a
+// Cluster have the options of docs/operation/redis.md.
+func redisClients(config history.PodConfig) (clients []redis.UniversalClient) {
+	dial := proxies(config.Proxies).dial
 	switch config.Backend {
 	case "singleshard": // the small pool makes concurrent calls form batches
-		return redislock.New(redis.NewClient(&redis.Options{Addr: config.Redis[0], Dialer: dial, PoolSize: 2}), redislock.WithSingleShard(), grace)
+		return append(clients, redis.NewClient(&redis.Options{Addr: config.Redis[0], Dialer: dial, PoolSize: 2}))
 	case "sentinel":
-		return redislock.New(redis.NewFailoverClient(&redis.FailoverOptions{
-			MasterName: config.Master, SentinelAddrs: config.Redis,
-			Dialer: dial, DialTimeout: time.Second, ReadTimeout: time.Second,
-		}), grace)
+		return append(clients, redis.NewFailoverClient(&redis.FailoverOptions{
+			MasterName: config.Master, SentinelAddrs: config.Redis, Dialer: dial,
+			DialTimeout: time.Second, ReadTimeout: time.Second, DialerRetries: 1, MaxRetries: -1,
+		}))
 	case "cluster":
-		return redislock.New(redis.NewClusterClient(&redis.ClusterOptions{Addrs: config.Redis, Dialer: dial}), grace)
-	case "quorum":
-		var masters []redis.UniversalClient
-		for _, addr := range config.Redis {
-			masters = append(masters, redis.NewClient(&redis.Options{Addr: addr, Dialer: dial}))
-		}
-		return redislock.NewQuorum(masters, grace)
-	default:
-		return redislock.New(redis.NewClient(&redis.Options{Addr: config.Redis[0], Dialer: dial}), grace)
+		return append(clients, redis.NewClusterClient(&redis.ClusterOptions{
+			Addrs: config.Redis, Dialer: dial,
+			DialTimeout: time.Second, ReadTimeout: time.Second, DialerRetries: 1,
+		}))
 	}
+	for _, addr := range config.Redis {
+		clients = append(clients, redis.NewClient(&redis.Options{Addr: addr, Dialer: dial}))
+	}
+	return clients
 }
 
 // proxies redirects connections in the dialer, because Sentinel and Cluster
