@@ -60,6 +60,12 @@ func (c *cluster) lockName(key string) string {
 // names returns names that have the slots of the key's lock and of its records.
 func (c *cluster) names(key string) []string { return []string{c.lockName(key), key} }
 
+// needsAnyMaster reports whether the key does not decide which masters a workload needs. redsynclock
+// names the marker of an interrupt after the holder's random token.
+func (c *cluster) needsAnyMaster(w workload) bool {
+	return c.config.Locker == history.Redsynclock && w.route == history.Interrupt
+}
+
 // pickShard returns a name in a slot that the workloads use, and the master of that slot. It records
 // which keys do not need that master.
 func (c *cluster) pickShard(random *rand.Rand) (name string, master *redistest.Server) {
@@ -68,7 +74,7 @@ func (c *cluster) pickShard(random *rand.Rand) (name string, master *redistest.S
 
 	onMaster := func(name string) bool { return c.Owner(name) == master }
 	for _, w := range workloads {
-		if !slices.ContainsFunc(c.names(w.key), onMaster) {
+		if !c.needsAnyMaster(w) && !slices.ContainsFunc(c.names(w.key), onMaster) {
 			c.shards.Spared = append(c.shards.Spared, w.key)
 		}
 	}
