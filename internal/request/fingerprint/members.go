@@ -2,12 +2,14 @@ package fingerprint
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"encoding/json/jsontext"
 	"io"
 	"net/http"
 	"slices"
 	"strings"
+	"unicode"
 )
 
 // sortBudget bounds the time and the memory of sortedHash. A name costs its length, and any other JSON token
@@ -28,7 +30,8 @@ func sortedHash(contentType string, body []byte) string {
 		return ""
 	}
 
-	r := memberReader{jsontext.NewDecoder(bytes.NewBuffer(body), jsontext.AllowDuplicateNames(true)), sortBudget}
+	source := bytes.NewBuffer(body) // A Decoder reads this type without a copy.
+	r := memberReader{jsontext.NewDecoder(source, jsontext.AllowDuplicateNames(true)), sortBudget}
 	whole := &member{end: int64(len(body))}
 	if !r.readValue(whole) {
 		return ""
@@ -46,12 +49,31 @@ type member struct {
 	objects    [][]*member // outermost objects in the value
 }
 
-// writeSorted keeps the order of equal names, because encoding/json takes the last of "sum" and "Sum".
+// compareMembers orders members by name. Equal names keep their order, because encoding/json takes the last
+// of "sum" and "Sum".
+func compareMembers(a, b *member) int {
+	return cmp.Or(bytes.Compare(a.name, b.name), cmp.Compare(a.start, b.start))
+}
+
+// foldCase returns the same rune for all runes that encoding/json treats as one letter in a field's name.
+func foldCase(r rune) rune {
+	if r <= unicode.MaxASCII {
+		return unicode.ToLower(r)
+	}
+
+	smallest := r
+	for other := unicode.SimpleFold(r); other != r; other = unicode.SimpleFold(other) {
+		smallest = min(smallest, other)
+	}
+	return unicode.ToLower(smallest)
+}
+
+// writeSorted writes the bytes of m, with the members of each object in sorted order.
 func (m *member) writeSorted(w io.Writer, body []byte) {
 	written := m.start
 	for _, object := range m.objects {
 		sorted := slices.Clone(object)
-		slices.SortStableFunc(sorted, func(a, b *member) int { return bytes.Compare(a.name, b.name) })
+		slices.SortFunc(sorted, compareMembers)
 		for i, place := range object {
 			_, _ = w.Write(body[written:place.start])
 			sorted[i].writeSorted(w, body)
@@ -61,7 +83,7 @@ func (m *member) writeSorted(w io.Writer, body []byte) {
 	_, _ = w.Write(body[written:m.end])
 }
 
-// The methods of a memberReader report whether the JSON is valid, and fits the budget.
+// A memberReader finds the members in a body. Its methods report whether the JSON is valid, and fits the budget.
 type memberReader struct {
 	*jsontext.Decoder
 	budget int
@@ -72,7 +94,8 @@ func (r *memberReader) readValue(m *member) bool {
 	depth := r.StackDepth()
 	for {
 		token, err := r.ReadToken()
-		if r.budget--; err != nil || r.budget < 0 {
+		r.budget--
+		if err != nil || r.budget < 0 {
 			return false
 		}
 		if token.Kind() == '{' && !r.readMembers(m) {
@@ -89,12 +112,13 @@ func (r *memberReader) readMembers(outer *member) bool {
 	var object []*member
 	for r.PeekKind() == '"' {
 		quoted, err := r.ReadValue()
-		if r.budget -= len(quoted); err != nil || r.budget < 0 {
+		r.budget -= len(quoted)
+		if err != nil || r.budget < 0 {
 			return false
 		}
 
 		name, _ := jsontext.AppendUnquote(nil, quoted) // ReadValue has checked it.
-		m := &member{name: bytes.ToLower(bytes.ToUpper(name)), start: r.InputOffset() - int64(len(quoted))}
+		m := &member{name: bytes.Map(foldCase, name), start: r.InputOffset() - int64(len(quoted))}
 		if !r.readValue(m) {
 			return false
 		}
@@ -102,6 +126,8 @@ func (r *memberReader) readMembers(outer *member) bool {
 		object = append(object, m)
 	}
 
-	outer.objects = append(outer.objects, object)
+	if len(object) > 0 {
+		outer.objects = append(outer.objects, object)
+	}
 	return true
 }
