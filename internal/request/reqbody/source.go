@@ -18,7 +18,7 @@ import (
 type source struct {
 	kind     sourceKind
 	started  bool          // whether the reader had been used before Peek
-	noChunk  bool          // whether an HTTP/1 reader had not read a chunk with data before Peek
+	noChunk  bool          // whether the reader is chunked, and had not read a chunk with data before Peek
 	received reflect.Value // byte counter of an HTTP/2 stream; safe to read after EOF
 }
 
@@ -79,7 +79,8 @@ func HadContent(r *http.Request) bool {
 	return s.started && !s.noChunk
 }
 
-// SetServerBody tells a [Buffer] the HTTP/1 server's own reader, which a wrapper or a copy can hide.
+// SetServerBody gives a [Buffer] the HTTP/1 server's own reader. [HadContent] needs that reader if a
+// wrapper or a copy hides it.
 func SetServerBody(body io.ReadCloser, serverBody reflect.Value) {
 	if b, ok := body.(*Buffer); ok {
 		b.serverBody = serverBody
@@ -155,8 +156,10 @@ func describeForeign(v reflect.Value) (s source, known bool) {
 		if !field(v, "sawEOF").IsValid() {
 			return source{}, true
 		}
-		sawChunk := anySet(field(v, "src"), "n", "buf", "checkEnd")
-		return source{kind: network, started: sawChunk || anySet(v, "sawEOF"), noChunk: !sawChunk}, true
+		src := field(v, "src")
+		chunked := field(src, "checkEnd").IsValid() // The request cannot show this, because a decompressor removes its length.
+		sawChunk := anySet(src, "n", "buf", "checkEnd")
+		return source{kind: network, started: sawChunk || anySet(v, "sawEOF"), noChunk: chunked && !sawChunk}, true
 
 	case "http2.requestBody":
 		return source{received: field(field(v, "stream"), "bodyBytes")}, true
