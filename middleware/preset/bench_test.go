@@ -1,8 +1,12 @@
 package preset_test
 
 import (
+	"fmt"
+	"io"
 	"net/http"
+	"net/http/httptest"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -14,6 +18,7 @@ import (
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
+	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/quota"
 	"github.com/reqlock/reqlock/middleware/redislock"
@@ -94,4 +99,47 @@ func presetNamed(b *testing.B, name string, locks lock.Locker) *middleware.Guard
 	}
 	require.NoError(b, err)
 	return g
+}
+
+// BenchmarkClick measures a small JSON request on memlock, so that no store hides the guard's own cost.
+// Each request is a first click. DoubleClick sorts the members of an app's body, and not those of a browser's.
+func BenchmarkClick(b *testing.B) {
+	clients := map[string]http.Header{
+		"app": {"User-Agent": {"okhttp/5.1.0"}, "Accept-Encoding": {"gzip"}, "Authorization": {"Bearer ann"}},
+		"browser": {
+			"User-Agent": {"Mozilla/5.0"}, "Accept": {"*/*"}, "Accept-Encoding": {"gzip, br"}, "Accept-Language": {"en"},
+			"Cookie": {"session=ann"}, "Origin": {"https://bank.example"}, "Referer": {"https://bank.example/"},
+			"Sec-Fetch-Dest": {"empty"}, "Sec-Fetch-Mode": {"cors"}, "Sec-Fetch-Site": {"same-origin"},
+		},
+	}
+	plain, err := middleware.NewGuard(memlock.New(), user)
+	require.NoError(b, err)
+
+	for name, guard := range map[string]*middleware.Guard{"plain": plain, "DoubleClick": presetNamed(b, "DoubleClick", memlock.New())} {
+		h := httplock.Wrap(guard)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "receipt") }))
+		clicks := 0
+
+		for client, header := range clients {
+			b.Run(name+"/"+client, func(b *testing.B) {
+				r := httptest.NewRequest(http.MethodPost, "/withdrawals", nil)
+				r.Header = header
+				r.Header.Set("X-User", "ann")
+				r.Header.Set("Content-Type", "application/json")
+
+				b.ReportAllocs()
+				for b.Loop() {
+					clicks++
+					body := fmt.Sprintf(`{"to":"bob","sum":%d,"currency":"EUR","note":"rent"}`, clicks)
+					r.Body = io.NopCloser(strings.NewReader(body))
+					r.ContentLength = int64(len(body))
+
+					w := httptest.NewRecorder()
+					h.ServeHTTP(w, r)
+					if w.Code != http.StatusOK {
+						b.Fatal(w.Body)
+					}
+				}
+			})
+		}
+	}
 }
