@@ -12,7 +12,11 @@ import (
 
 // This file has the names of other modules that decide what a second goroutine may use.
 
-const ginModule = "github.com/gin-gonic/gin"
+const (
+	ginModule      = "github.com/gin-gonic/gin"
+	goZeroModule   = "go-zero/" // without its owner, so that a fork matches too
+	goZeroHandlers = goZeroModule + "rest/handler"
+)
 
 var (
 	// These give a handler a pooled Context. Each has one of the functions in routerEntries.
@@ -20,7 +24,7 @@ var (
 	routerEntries  = []string{"Engine).ServeHTTP", "Engine).HandleContext", "Echo).ServeHTTP", "ControllerRegister).ServeHTTP"}
 
 	// These protect their writer, but not the state of an outer router.
-	bufferingTimeouts = []string{"net/http.(*timeoutHandler).", "go-zero/rest/handler.(*timeoutHandler)."}
+	bufferingTimeouts = []string{"net/http.(*timeoutHandler).", goZeroHandlers + ".(*timeoutHandler)."}
 
 	// These return at their timeout, which then looks like a disconnect. Later versions wait for the handler.
 	oldGinTimeouts = []string{"gin-contrib/timeout@v0.", "gin-contrib/timeout@v1.0.", "gin-contrib/timeout@v1.1.", "gin-contrib/timeout@v1.2.0"}
@@ -68,17 +72,19 @@ func (s *stack) add(f runtime.Frame) {
 	}
 }
 
-// foreignWriterBehindGoZero reports whether go-zero's timeout writes to a wrapper of another module, such as
-// a compressor. A pool can give that wrapper to another user at any moment.
-func foreignWriterBehindGoZero(w http.ResponseWriter) bool {
-	behind := false
+// foreignWriterAroundGoZero reports whether w leads to go-zero's timeout, and that timeout writes to a wrapper
+// of another module, such as a compressor. A pool can give that wrapper to another user at any moment.
+func foreignWriterAroundGoZero(w http.ResponseWriter) bool {
+	passedTimeout := false
 	v := reflect.ValueOf(w)
 	for depth := 0; v.IsValid() && depth < maxDepth; depth++ {
 		pkg := packageOf(v)
-		if behind && !strings.Contains(pkg, "/go-zero/") && !(serverWriterRef{v}).ofNetHTTP() {
+		foreign := !strings.Contains(pkg, goZeroModule) && !(serverWriterRef{v}).ofNetHTTP()
+		if passedTimeout && foreign {
 			return true
 		}
-		behind = behind || strings.HasSuffix(pkg, "/go-zero/rest/handler")
+
+		passedTimeout = passedTimeout || strings.HasSuffix(pkg, goZeroHandlers)
 		v = wrappedWriter(v)
 	}
 	return false

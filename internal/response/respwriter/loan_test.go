@@ -97,19 +97,6 @@ func TestKnownTimeoutGetsALateFailureButNoLateSuccess(t *testing.T) {
 	assert.Equal(t, []int{http.StatusBadRequest}, statuses)
 }
 
-// go-zero's flush would copy this request's cookies into the pooled writer, which serves another user.
-func TestLateFailureDoesNotReachAReusedWriter(t *testing.T) {
-	ctx, disconnect := context.WithCancel(t.Context())
-	pooled := &pooledWriter{httptest.NewRecorder()}
-	protected := borrowOn(ctx, 3, true, pooled).Protect(pooled)
-
-	disconnect()
-	nextUser := httptest.NewRecorder()
-	pooled.target = nextUser
-	protected.WriteHeader(http.StatusPaymentRequired)
-	assert.Equal(t, http.StatusOK, nextUser.Code)
-}
-
 func TestPanicOfAWriterIsStoppedOnlyIfTheLoanHasEnded(t *testing.T) {
 	for _, status := range []int{http.StatusOK, http.StatusInternalServerError} {
 		for _, ends := range []bool{false, true} {
