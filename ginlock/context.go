@@ -16,10 +16,16 @@ func init() {
 	ginctx.Snapshot = newSnapshot
 }
 
+// ginValues is a copy of the values from gin's Set. It stays valid after gin has reused its Context.
+type ginValues map[any]any
+
+// valuesKey is the context key of the ginValues that key functions read.
+type valuesKey struct{}
+
 // A snapshot is the context of a request, with the values from gin's Set.
 type snapshot struct {
 	context.Context
-	values *gin.Context // a copy, because gin reuses the original for another request
+	values ginValues
 }
 
 func newSnapshot(ctx context.Context) context.Context {
@@ -35,21 +41,21 @@ func newSnapshot(ctx context.Context) context.Context {
 func (s *snapshot) Value(key any) any {
 	value := s.Context.Value(key)
 	if name, ok := key.(string); ok && value == nil {
-		value, _ = s.values.Get(name)
+		value = s.values[name]
 	}
 	return value
 }
 
-// copyValues returns a Context with the values of c. It takes gin's private mutex, because c.Copy
-// races with other goroutines that call Set or write the response.
-func copyValues(c *gin.Context) *gin.Context {
+// copyValues returns the values of c. It takes gin's private mutex, because c.Copy
+// races with other goroutines that write the response or call c.Error.
+func copyValues(c *gin.Context) ginValues {
 	field := reflect.ValueOf(c).Elem().FieldByName("mu")
 	if !field.IsValid() || field.Type() != reflect.TypeFor[sync.RWMutex]() {
-		return c.Copy()
+		return c.Copy().Keys
 	}
 
 	mu := (*sync.RWMutex)(field.Addr().UnsafePointer())
 	mu.RLock()
 	defer mu.RUnlock()
-	return &gin.Context{Keys: maps.Clone(c.Keys)}
+	return maps.Clone(c.Keys)
 }

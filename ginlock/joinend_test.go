@@ -77,8 +77,8 @@ func TestLeaderPanicFailsAllClients(t *testing.T) {
 	}
 }
 
-// The handler adds an error, as gin.Recovery itself does since gin 1.13.
-func TestRecoveredPanicWithAnErrorRunsOnce(t *testing.T) {
+// gin.Recovery adds an error and writes no body, like a handler that leaves its response to outer middleware.
+func TestRecoveredPanicRunsOnce(t *testing.T) {
 	for name, inner := range map[string]gin.HandlerFunc{
 		"one guard":           func(*gin.Context) {},
 		"plain inner guard":   ginlock.New(memlock.New(), user),
@@ -87,10 +87,7 @@ func TestRecoveredPanicWithAnErrorRunsOnce(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			g := newGate()
 			router := gin.New()
-			router.POST("/", joining(), inner, gin.Recovery(), g.pass, func(c *gin.Context) {
-				_ = c.Error(io.EOF)
-				panic("after an error")
-			})
+			router.POST("/", joining(), inner, gin.Recovery(), g.pass, func(*gin.Context) { panic("a bug") })
 
 			answers := sendTogether(t, sitetest.Serve(t, router, false), g, 3, "POST")
 			requireRoles(t, answers)

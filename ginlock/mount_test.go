@@ -30,7 +30,6 @@ func forwardTo(router *gin.Engine, path string) gin.HandlerFunc {
 	return func(c *gin.Context) {
 		c.Request.URL.Path = path
 		router.HandleContext(c)
-		c.Abort() // Otherwise gin 1.10 runs a part of the target's chain again.
 	}
 }
 
@@ -72,7 +71,6 @@ func TestEachMountGuardsOrWarns(t *testing.T) {
 			var seen guardtest.Events
 			router, w := gin.New(), httptest.NewRecorder()
 			router.HandleMethodNotAllowed = true
-			router.GET("/other", ok) // With that option, gin 1.10.0 panics if it has no route.
 			router.Use(gin.Recovery())
 			tt.mount(router, ginlock.New(memlock.New(), user, middleware.WithObserver(seen.Observe)))
 

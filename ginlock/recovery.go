@@ -4,7 +4,7 @@ import "runtime"
 
 // calledByRecovery reports whether gin.Recovery is writing its response on this goroutine.
 //
-// Since gin 1.13, Recovery calls c.Error and then c.AbortWithStatus. A handler makes the same calls
+// Recovery calls c.Error and then c.AbortWithStatus. A handler makes the same calls
 // to leave its response to outer middleware, so only the stack shows the difference.
 func calledByRecovery() bool {
 	var callers [32]uintptr // enough for gin's own calls and for inner writers

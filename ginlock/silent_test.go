@@ -81,7 +81,7 @@ func TestWebhookThatLeavesAFailureToOuterMiddlewareRunsAgain(t *testing.T) {
 		"header":            {"ok", func(c *gin.Context) { c.Header("X-Error", "database") }},
 		"new value":         {"ok", func(c *gin.Context) { c.Set("code", 500) }},
 		"changed value":     {"ok", func(c *gin.Context) { c.Set("result", "failed") }},
-		"deleted value":     {"ok", func(c *gin.Context) { delete(c.Keys, "result") }},
+		"deleted value":     {"ok", func(c *gin.Context) { c.Delete("result") }},
 		"pointer":           {new(error), func(c *gin.Context) { *c.MustGet("result").(*error) = failure }},
 		"array of pointers": {[1]*error{new(error)}, func(c *gin.Context) { *c.MustGet("result").([1]*error)[0] = failure }},
 		"map":               {gin.H{}, func(c *gin.Context) { c.MustGet("result").(gin.H)["error"] = failure }},
@@ -144,18 +144,22 @@ func holdStatus(c *gin.Context) {
 	holder.ResponseWriter.WriteHeader(holder.status)
 }
 
-func TestWebhookRunsAgainOnlyIfAResponseHasBypassedTheGuardsWriter(t *testing.T) {
+func TestWebhookRunsAgainOnlyIfABodyOrAFailureHasBypassedTheGuardsWriter(t *testing.T) {
 	type fn = gin.HandlerFunc
+	status := func(status int) fn { return func(c *gin.Context) { c.Status(status) } }
 	forward := func(router *gin.Engine, guard, handler fn) {
-		router.POST("/", guard, func(c *gin.Context) {
-			c.Request.URL.Path = "/new"
-			router.HandleContext(c)
-		})
+		router.POST("/", guard, forwardTo(router, "/new"))
 		router.POST("/new", handler)
 	}
-	forwardBehindABuffer := func(router *gin.Engine, guard, handler fn) {
-		router.Use(holdStatus)
-		forward(router, guard, handler)
+	acceptAndForward := func(router *gin.Engine, guard, handler fn) {
+		router.POST("/", guard, status(http.StatusAccepted), forwardTo(router, "/new"))
+		router.POST("/new", handler)
+	}
+	behindABuffer := func(mount func(*gin.Engine, fn, fn)) func(*gin.Engine, fn, fn) {
+		return func(router *gin.Engine, guard, handler fn) {
+			router.Use(holdStatus)
+			mount(router, guard, handler)
+		}
 	}
 	var saved gin.ResponseWriter
 	saveWriter := func(router *gin.Engine, guard, handler fn) {
@@ -170,11 +174,11 @@ func TestWebhookRunsAgainOnlyIfAResponseHasBypassedTheGuardsWriter(t *testing.T)
 		})
 	}
 	wrapInside := func(initial int) func(*gin.Engine, fn, fn) {
-		accept := func(c *gin.Context) { c.Status(http.StatusAccepted) }
+		accept := status(http.StatusAccepted)
 		wrap := func(c *gin.Context) { c.Writer = &statusHolder{ResponseWriter: c.Writer, status: initial} }
 		return func(router *gin.Engine, guard, handler fn) { router.POST("/", accept, guard, wrap, handler) }
 	}
-	fail := func(c *gin.Context) { c.Status(http.StatusInternalServerError) }
+	fail := status(http.StatusInternalServerError)
 
 	for name, tt := range map[string]struct {
 		mount        func(router *gin.Engine, guard, handler fn)
@@ -182,7 +186,13 @@ func TestWebhookRunsAgainOnlyIfAResponseHasBypassedTheGuardsWriter(t *testing.T)
 		runs, status int
 	}{
 		"forward":                        {forward, fail, 2, 500},
-		"forward behind a buffer":        {forwardBehindABuffer, fail, 2, 500},
+		"forward behind a buffer":        {behindABuffer(forward), fail, 2, 500},
+		"forwarded 202":                  {forward, status(202), 1, 202},
+		"forwarded 204":                  {forward, status(204), 1, 204},
+		"forwarded 204 behind a buffer":  {behindABuffer(forward), status(204), 1, 204},
+		"202, then a failure":            {acceptAndForward, fail, 2, 500},
+		"202, then a buffered failure":   {behindABuffer(acceptAndForward), fail, 2, 500},
+		"202, then 204":                  {acceptAndForward, status(204), 1, 204},
 		"forwarded body":                 {forward, func(c *gin.Context) { _, _ = c.Writer.WriteString("try again") }, 2, 200},
 		"forwarded silent success":       {forward, func(*gin.Context) {}, 1, 200},
 		"saved writer":                   {saveWriter, func(*gin.Context) { saved.WriteHeader(http.StatusInternalServerError) }, 2, 500},
@@ -234,6 +244,27 @@ func TestSharedWebhookLeavesGinsWriterToTheSharer(t *testing.T) {
 			synctest.Wait()
 		})
 		assert.Equal(t, http.StatusAccepted, second.Code)
+	})
+}
+
+// The status of the forwarding handler must not confirm an event whose handler has given up.
+func TestWebhookRunsAgainIfTheTargetOfItsForwardIsCancelled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		runs := 0
+		accept := func(c *gin.Context) { c.Status(http.StatusAccepted) }
+		router := gin.New()
+		router.POST("/", ginlock.Wrap(webhookGuard(t)), accept, forwardTo(router, "/new"))
+		router.POST("/new", func(c *gin.Context) {
+			runs++
+			<-c.Request.Context().Done()
+		})
+
+		for range 2 {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			router.ServeHTTP(httptest.NewRecorder(), request(t, http.MethodPost, "/", `{"id":"1"}`).WithContext(ctx))
+			cancel()
+		}
+		assert.Equal(t, 2, runs)
 	})
 }
 

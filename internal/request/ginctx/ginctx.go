@@ -6,9 +6,6 @@ import (
 	"net/http"
 )
 
-// ValuesKey is the context key under which ginlock stores a copy of gin's Context, for its values.
-type ValuesKey struct{}
-
 // RouteKey is the context key of gin's route. ginlock sets it only if the request's Pattern
 // belongs to an outer router.
 type RouteKey struct{}
