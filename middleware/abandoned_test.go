@@ -3,8 +3,11 @@ package middleware_test
 import (
 	"context"
 	"net/http"
+	"net/http/httptest"
+	"runtime"
 	"testing"
 	"time"
+	"weak"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -69,4 +72,26 @@ func TestCloseWaitsForHandlersWhoseClientHasLeft(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestFinishedRequestLeavesNoMemoryInItsLockerOrItsStore(t *testing.T) {
+	type sessionKey struct{}
+	type session [64]byte
+
+	bubble.Test(t, func(t *testing.T) {
+		redis := bubble.NewStore(t, bubble.Single)
+		locks := sitetest.OpenLinkedLocks(t, redis.NewLink())
+		store := sitetest.OpenLinkedLocks(t, redis.NewLink())
+		h := httplock.New(locks, keyfuncs.Path, middleware.WithReplay(replay.New(store, time.Hour)))(http.NotFoundHandler())
+
+		value := new(session)
+		retained := weak.Make(value)
+		r := httptest.NewRequestWithContext(context.WithValue(t.Context(), sessionKey{}, value), http.MethodPost, "/", nil)
+		r.ProtoMajor = 2
+		h.ServeHTTP(httptest.NewRecorder(), r)
+
+		time.Sleep(time.Minute)
+		runtime.GC()
+		assert.Nil(t, retained.Value())
+	})
 }

@@ -20,11 +20,12 @@ import (
 // The duplicate gets the key after seven seconds, and then waits for the record store.
 func TestDoubleClickDuringAnOutage(t *testing.T) {
 	for name, tt := range map[string]struct {
-		outageEnds time.Duration
-		status     int
+		outageEnds  time.Duration
+		status      int
+		shouldRetry string
 	}{
-		"within the window": {8500 * time.Millisecond, http.StatusOK},
-		"beyond the window": {11 * time.Second, http.StatusServiceUnavailable},
+		"within the window": {8500 * time.Millisecond, http.StatusOK, ""},
+		"beyond the window": {11 * time.Second, http.StatusServiceUnavailable, "false"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
@@ -40,7 +41,10 @@ func TestDoubleClickDuringAnOutage(t *testing.T) {
 				b.begin(0, "300ms")
 				b.begin(2, "7s") // has a plain guard, because a pending record would keep the key
 
-				assert.Equal(t, tt.status, b.click(1, "300ms").Code)
+				duplicate := b.click(1, "300ms")
+				assert.Equal(t, tt.status, duplicate.Code)
+				assert.Empty(t, duplicate.Header().Get("Retry-After"), "a retry after the window would debit again")
+				assert.Equal(t, tt.shouldRetry, duplicate.Header().Get("X-Should-Retry"))
 				assert.EqualValues(t, 2, b.debits.Load())
 				assert.Equal(t, "debit 3", b.click(1, "5").Body.String())
 			})

@@ -126,6 +126,28 @@ func TestDoubleClickDoesNotRunAfterALongWait(t *testing.T) {
 	}
 }
 
+func TestDoubleClickInvitesNoRetryIfAnotherWriteFollowsASlowFailure(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		b := new(bank)
+		b.pods = append(b.pods, routers["httplock"](newClickGuard(t, &b.seen), func(w http.ResponseWriter, _ *http.Request) {
+			time.Sleep(20 * time.Second)
+			w.WriteHeader(http.StatusGatewayTimeout)
+		}))
+		b.begin(0, "5")
+		duplicate := b.begin(0, "5")
+
+		// The duplicate queues again after 18 s, so this write gets the key before it.
+		time.Sleep(15 * time.Second)
+		other := b.begin(0, "7")
+
+		rejected := <-duplicate
+		assert.Equal(t, http.StatusTooManyRequests, rejected.Code)
+		assert.Empty(t, rejected.Header().Get("Retry-After"))
+		assert.Equal(t, "false", rejected.Header().Get("X-Should-Retry"))
+		assert.Equal(t, http.StatusGatewayTimeout, (<-other).Code)
+	})
+}
+
 func TestDoubleClickWaitsForAFirstClickInTheQueueOfAnInnerGuard(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		locks := memlock.New()

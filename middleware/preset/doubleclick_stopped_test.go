@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 	"time"
@@ -19,6 +20,7 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/memlock"
 	"github.com/reqlock/reqlock/middleware/preset"
+	"github.com/reqlock/reqlock/middleware/quota"
 	"github.com/reqlock/reqlock/middleware/replay"
 )
 
@@ -102,6 +104,49 @@ func TestDoubleClickRejectsTheRetryOfAStoppedHandler(t *testing.T) {
 			})
 		})
 	}
+}
+
+// After an interrupt, a handler often reports a part of its work as a success.
+func TestDoubleClickRunsAfterAnInterruptDespiteALateSuccess(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		guard, err := preset.DoubleClick(locks, withdrawals)
+		require.NoError(t, err)
+		b := new(bank)
+		b.pods = append(b.pods, routers["ginlock"](guard, func(w http.ResponseWriter, r *http.Request) {
+			b.waitAfterDebit(w, r)
+			w.WriteHeader(http.StatusCreated)
+		}))
+
+		first := b.begin(0, "5")
+		options := lock.Options{Wait: time.Second, Interrupt: true}
+		require.NoError(t, lock.Do(t.Context(), locks, "account", options, func(context.Context) error { return nil }))
+		<-first
+
+		assert.Equal(t, http.StatusCreated, b.click(0, "5").Code)
+		assert.EqualValues(t, 2, b.debits.Load())
+	})
+}
+
+// The unknown outcome belongs to the caller of the route. The rejected click itself has done nothing.
+func TestDoubleClickInAnUnknownOperationInvitesTheRetryOfARejectedClick(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		locks := memlock.New()
+		budget := quota.New(locks, user, func(*http.Request) []quota.Limit { return []quota.Limit{quota.Requests(1, 5*time.Second)} })
+		b := startBank(t, routers["httplock"], [2]lock.Locker{locks, locks}, withdrawals, middleware.WithQuota(budget))
+		b.click(0, "5")
+
+		var rejected *httptest.ResponseRecorder
+		outer := httplock.New(locks, keyfuncs.Const("order"), middleware.WithReplay(replay.New(locks, time.Hour)))
+		b.pods = append(b.pods, outer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			replay.MarkUnknown(r.Context())
+			rejected = b.click(1, "7", sitetest.Context(r.Context()))
+		})))
+		b.click(2, "", sitetest.Set("Idempotency-Key", "k"))
+
+		assert.Equal(t, http.StatusTooManyRequests, rejected.Code)
+		assert.NotEmpty(t, rejected.Header().Get("Retry-After"))
+	})
 }
 
 func TestDoubleClickRejectsTheRetryOfAPanic(t *testing.T) {
