@@ -108,7 +108,8 @@ func (b *browser) pressEnterAt(at time.Time) {
 func TestTwoPressesOfEnterOnStopDoNotSendTheDraft(t *testing.T) {
 	parallel(t)
 	b := openPage(t, startPod(t, "-model-delay", "1h"))
-	b.say("hello")
+	b.do(chromedp.SendKeys(chromedp.CSS("#text"), "hello"))
+	b.pressEnterAt(time.Now()) // say would leave a line break in the field, because the page cannot cancel its text.
 	b.untilAnswer("", "leader: answering…")
 	b.do(chromedp.SendKeys(chromedp.CSS("#text"), "a draft\t"))
 
