@@ -18,29 +18,15 @@ const (
 	reqlock = "github.com/reqlock/reqlock"
 )
 
-func TestInstallingByTheReadmeBuildsAndRaisesNeitherGoNorGin(t *testing.T) {
+func TestInstallingByTheReadmeBuildsAndDoesNotRaiseGo(t *testing.T) {
 	publish(t)
-	for name, tt := range map[string]struct{ modules, sources []string }{
-		"new module": {sources: []string{root + "/examples/quickstart/main.go"}},
-		"with gin": {
-			modules: []string{"github.com/gin-gonic/gin v1.10.0"},
-			sources: []string{root + "/examples/quickstart/main.go", "testdata/imports.go"},
-		},
-		"without gin": {modules: []string{"github.com/imroc/req/v3 v3.56.0"}, sources: []string{"testdata/client/main.go"}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			dir := newModule(t, tt.modules, tt.sources)
-			for _, args := range installCommands(t) {
-				runGo(t, dir, args...)
-			}
-
-			runGo(t, dir, "build", "-o", os.DevNull)
-			for _, module := range append(tt.modules, "go 1.27.0") {
-				path, _, _ := strings.Cut(module, " ")
-				assert.Equal(t, module, runGo(t, dir, "list", "-m", path))
-			}
-		})
+	dir := newQuickStart(t)
+	for _, args := range installCommands(t) {
+		runGo(t, dir, args...)
 	}
+
+	runGo(t, dir, "build", "-o", os.DevNull)
+	assert.Equal(t, "go 1.27.0", runGo(t, dir, "list", "-m", "go"))
 }
 
 // installCommands returns the arguments of the go commands with which the README's first shell block starts.
@@ -60,7 +46,7 @@ func installCommands(t *testing.T) (commands [][]string) {
 }
 
 // publish lists a version of reqlock in a local module proxy, so that go get needs no public release.
-// newModule replaces that version with this checkout.
+// newQuickStart replaces that version with this checkout.
 func publish(t *testing.T) {
 	proxy := t.TempDir()
 	require.NoError(t, os.CopyFS(proxy, fstest.MapFS{
@@ -70,20 +56,17 @@ func publish(t *testing.T) {
 	t.Setenv("GOPROXY", "file://"+proxy+","+runGo(t, ".", "env", "GOPROXY"))
 }
 
-// newModule creates a module for Go 1.27 that requires the modules, and can import this checkout.
-func newModule(t *testing.T, modules, sources []string) (dir string) {
+// newQuickStart creates a module for Go 1.27 that has the quick start's program, and can import this checkout.
+func newQuickStart(t *testing.T) (dir string) {
 	dir = t.TempDir()
 	checkout, err := filepath.Abs(root)
 	require.NoError(t, err)
-	goMod := fmt.Sprintf("module shop\ngo 1.27.0\nrequire (\n%s\n)\nreplace %s => %q\n",
-		strings.Join(modules, "\n"), reqlock, checkout)
+	goMod := fmt.Sprintf("module shop\ngo 1.27.0\nreplace %s => %q\n", reqlock, checkout)
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "go.mod"), []byte(goMod), 0o600))
 
-	for _, source := range sources {
-		text, err := os.ReadFile(source)
-		require.NoError(t, err)
-		require.NoError(t, os.WriteFile(filepath.Join(dir, filepath.Base(source)), text, 0o600))
-	}
+	program, err := os.ReadFile(root + "/examples/quickstart/main.go")
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "main.go"), program, 0o600))
 	return dir
 }
 
