@@ -15,8 +15,8 @@ import (
 // keeps a server that fails some calls from flooding the log.
 const quietPeriod = time.Second
 
-// ErrPartialOutage is the result of a probe if the server fails some kinds of
-// calls. The outage continues, but the circuit breaker stays closed.
+// ErrPartialOutage means that the server fails only some kinds of calls. After a probe
+// with this result, the outage continues, but the circuit breaker stays closed.
 var ErrPartialOutage = errors.New("the server fails some calls")
 
 // ProbeInterval returns the time between two probes in an outage that began at

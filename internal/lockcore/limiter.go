@@ -104,7 +104,7 @@ func (lim *limiter) timeoutError(ctx context.Context) error {
 // leave frees the slot of a call that has ended with err.
 func (lim *limiter) leave(err error) {
 	storeReplied := err == nil || errors.Is(err, lock.ErrBusy) || errors.Is(err, lock.ErrLost)
-	if storeReplied {
+	if storeReplied || errors.Is(err, ErrPartialOutage) { // The waiters can need another shard.
 		lim.failure.Store(nil)
 		lim.recordReply()
 	} else {

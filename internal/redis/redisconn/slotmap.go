@@ -7,8 +7,6 @@ import (
 	"strconv"
 
 	"github.com/redis/go-redis/v9"
-
-	"github.com/reqlock/reqlock/internal/base"
 )
 
 // slotMapHook makes a Cluster client load its map with CLUSTER SLOTS, instead of CLUSTER SHARDS.
@@ -18,9 +16,8 @@ import (
 // the application's NewClient enables TLS.
 type slotMapHook struct{}
 
-// errNoSlots makes go-redis ask another node. It would otherwise adopt the empty map of a node that
-// has left the Cluster, and find no master for any key.
-var errNoSlots = errors.New("the node knows no slots")
+// tryAnotherNode returns a net.Error. After any other error, go-redis sends CLUSTER SLOTS to the same node.
+func tryAnotherNode(err error) error { return &net.OpError{Op: "CLUSTER SLOTS", Err: err} }
 
 func (slotMapHook) DialHook(next redis.DialHook) redis.DialHook { return next }
 
@@ -34,17 +31,16 @@ func (slotMapHook) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
 	return func(ctx context.Context, cmd redis.Cmder) error {
 		shards, ok := cmd.(*redis.ClusterShardsCmd)
 		if !ok {
-			err := next(ctx, cmd)
-			if slots, ok := cmd.(*redis.ClusterSlotsCmd); ok && err == nil && len(slots.Val()) == 0 {
-				return errNoSlots
-			}
-			return err
+			return next(ctx, cmd)
 		}
 
 		slots := redis.NewClusterSlotsCmd(ctx, "cluster", "slots")
 		err := next(ctx, slots)
-		if base.Is[DialError](err) { // Unless it gets a net.Error, go-redis dials the same node again.
-			return &net.OpError{Op: "CLUSTER SLOTS", Err: err}
+		if err == nil && len(slots.Val()) == 0 { // For example, the node has left the Cluster.
+			return tryAnotherNode(errors.New("the node has an empty slot map"))
+		}
+		if _, dialFailed := errors.AsType[DialError](err); dialFailed {
+			return tryAnotherNode(err)
 		}
 		if err != nil {
 			return err
