@@ -167,3 +167,9 @@ func TestCheckOnlyReads(t *testing.T) {
 	assert.Equal(t, settings, s.Client().ConfigGet(t.Context(), "*").Val())
 	assert.Empty(t, s.Keys("*"))
 }
+
+func TestUserWithoutAPassword(t *testing.T) {
+	t.Parallel()
+	s := redistest.Start(t, basicSettings(t), "user default on nopass +ping +hello", "user pod on nopass +@all")
+	check(t, "redis://pod@"+s.Addr()+"?auth_empty_password=true").expect(t, 0)
+}

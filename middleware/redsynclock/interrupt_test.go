@@ -6,9 +6,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
 )
 
@@ -49,4 +51,22 @@ func TestInterruptOutlastsLateRepliesAndSparesTheNextHolder(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestInterruptBypassesAClientSideCache(t *testing.T) {
+	t.Parallel()
+	server := redistest.Start(t)
+	l := open(t, dial(t, server.Addr()))
+	caching := dialWith(t, &redis.Options{Addr: server.Addr(), ClientSideCacheConfig: new(redis.ClientSideCacheConfig)})[0]
+	peer := open(t, []redis.UniversalClient{struct{ redis.UniversalClient }{caching}}) // Only a wrapper uses its own connections.
+
+	const holders = 100
+	for range holders {
+		lease, err := l.Acquire(t.Context(), "key", lock.Options{})
+		require.NoError(t, err)
+		_, err = peer.Interrupt(t.Context(), "key")
+		require.NoError(t, err)
+		require.NoError(t, lease.Release(t.Context()))
+	}
+	require.Len(t, server.Keys("*:reqlock-interrupt"), holders, "one marker for each holder")
 }

@@ -246,6 +246,23 @@ func TestRestoredClaimOfAnEarlierAttemptKeepsTheResultOfTheRetry(t *testing.T) {
 	})
 }
 
+func TestRestorationReplacesTheTombstoneOfAFailedClaim(t *testing.T) {
+	forEachDeployment(t, func(t *testing.T, d *deployment) {
+		require.Equal(t, ran, d.worker.attempt(job, "1"))
+		keys := d.store.Servers[0].Keys()
+		record := keys[slices.IndexFunc(keys, func(key string) bool { return strings.Contains(key, ":replay:") })]
+
+		d.link.Refuse() // delays the restoration
+		d.crash()
+		tombstone := fmt.Sprintf("d%d ", time.Now().UnixMicro()) // A retry leaves it if its claim has failed.
+		require.NoError(t, d.store.Servers[0].Set(record, tombstone))
+		d.link.Resume()
+		time.Sleep(restoreTime)
+
+		assert.Equal(t, unknown, d.newPod().retry(job, "1"))
+	})
+}
+
 func TestRecordThatAMajorityStillHasCausesNoWarning(t *testing.T) {
 	forEachKind(t, func(t *testing.T, kind string) {
 		store := bubble.NewStore(t, bubble.Quorum)

@@ -36,8 +36,9 @@ const (
 	job     feature = "once"
 
 	// These features allow a second run if the outcome is unknown.
-	webhook feature = "Webhook"
-	unkeyed feature = "WithUnkeyed"
+	webhook     feature = "Webhook"
+	unkeyed     feature = "WithUnkeyed"
+	doubleClick feature = "DoubleClick"
 )
 
 // unrepeatable has the features whose claims are restored.
@@ -149,7 +150,7 @@ func (s *service) post(f feature, id string, work func(context.Context) error) o
 		w.WriteHeader(http.StatusCreated)
 	})
 	request := httptest.NewRequest(http.MethodPost, "/"+s.kind+"/"+string(f)+"/"+id, nil)
-	if f != unkeyed {
+	if f != unkeyed && f != doubleClick {
 		request.Header.Set("Idempotency-Key", id)
 	}
 

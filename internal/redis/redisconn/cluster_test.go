@@ -55,3 +55,25 @@ func TestSlotMapDoesNotWaitForASlowProviderOnEachNode(t *testing.T) {
 		require.True(t, loginSent.Load())
 	})
 }
+
+func TestSlotMapDialsASilentSeedOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var dials atomic.Int32
+		app := &redis.ClusterOptions{
+			Addrs:                []string{"a:1"},
+			NewClient:            redis.NewClient,
+			PipelineMinIdleConns: 4, // concerns only the application's client
+			Dialer: func(ctx context.Context, _, _ string) (net.Conn, error) {
+				dials.Add(1)
+				<-ctx.Done()
+				return nil, ctx.Err()
+			},
+		}
+		client := redisconn.NewClusterClient(t.Context(), app, redisconn.DefaultTimeout, func(redis.Options) {})
+		defer client.Close()
+
+		_, err := client.MasterForKey(t.Context(), "key")
+		require.Error(t, err)
+		require.EqualValues(t, 1, dials.Load())
+	})
+}
