@@ -7,7 +7,6 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
-	"os"
 	"slices"
 	"strconv"
 	"sync"
@@ -21,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/peers/fenced"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/keyfuncs"
 	"github.com/reqlock/reqlock/middleware/memlock"
@@ -66,14 +66,12 @@ func BenchmarkOverhead(b *testing.B) {
 	server := redistest.Start(b)
 	client := redis.NewClient(&redis.Options{Addr: server.Addr()})
 	defer client.Close()
-	source, err := os.ReadFile("../../middleware/redsynclock/confirm.lua")
-	require.NoError(b, err)
-	script, err := client.ScriptLoad(b.Context(), string(source)).Result()
+	fencing, err := fenced.NewClient(b.Context(), client)
 	require.NoError(b, err)
 
 	pods := guardedHandlers(b, server.Addr(), noContent)
 	pods["memlock"] = httplock.New(memlock.New(), keyfuncs.Header("User"))(noContent)
-	pods["redsync+fence"] = behindRedsync(fencingClient{client, script}, noContent)
+	pods["redsync+fence"] = behindRedsync(fencing, noContent)
 
 	latencies := make(map[string][]time.Duration)
 	for b.Loop() {
@@ -127,20 +125,6 @@ func behindRedsync(client redis.UniversalClient, next http.Handler) http.Handler
 		defer mutex.UnlockContext(context.WithoutCancel(r.Context()))
 		next.ServeHTTP(w, r)
 	})
-}
-
-// A fencingClient adds the fence script of redsynclock to the round trip of each SET NX.
-type fencingClient struct {
-	*redis.Client
-	script string // SHA-1 digest
-}
-
-func (c fencingClient) SetNX(ctx context.Context, key string, token any, ttl time.Duration) *redis.BoolCmd {
-	pipe := c.Pipeline()
-	set := pipe.SetNX(ctx, key, token, ttl)
-	pipe.EvalSha(ctx, c.script, []string{key, "reservation:" + key, "fence:" + key}, token, ttl.Milliseconds())
-	_, err := pipe.Exec(ctx)
-	return redis.NewBoolResult(set.Val(), err)
 }
 
 // sendAtRate starts requests at random times for a quarter of a second, and returns their latencies.

@@ -8,6 +8,9 @@
 //	h  HTTP requests through gin, 64 and 640 connections
 //	i  as h, with 1 ms added to each round trip to Redis
 //
+// A peer with "+pipeline" uses go-redis's AutoPipeliner, which sends concurrent commands together.
+// "+fence" adds the fence script of redsynclock.
+//
 // Each figure is the median of the runs, except that max, late and unlock are the worst of
 // all runs. The peers alternate within a run, so that noise on the machine affects all of them.
 // "× best" is the ratio to the best peer that is not part of this project. The limit in b is
@@ -36,7 +39,7 @@
 //
 // The flag -pairs replaces the scenarios with a paired comparison on distinct keys, for machines
 // on which separate runs differ too much. All peers run in one process, in rounds of one 60 ms
-// slice for each peer, with 1, 4, 8 and 64 goroutines. The table shows the median rate and CPU time
+// slice for each peer, with 1, 8 and 64 goroutines. The table shows the median rate and CPU time
 // per lock. A "÷" column is the median ratio to that peer's rate in the same round, or a dash if
 // -only excludes that peer. "slices" counts the slices without a failed call; only those are used.
 package main

@@ -97,21 +97,27 @@ func TestPairsComparesEachPeerWithTheBaselines(t *testing.T) {
 		}
 	}
 	require.NotEmpty(t, lines)
-	require.Equal(t, []string{"goroutines", "locks/s", "pod µs", "Redis µs", "÷ redsync", "÷ rueidislock", "slices"}, lines[0])
+	require.Equal(t, []string{"goroutines", "locks/s", "pod µs", "Redis µs", "÷ redsync", "÷ redsync+pipeline+fence", "slices"}, lines[0])
 
 	var rows []string
 	for _, line := range lines[1:] {
 		require.Len(t, line, 1+len(lines[0]))
-		name, goroutines, toRedsync, toRueidislock := line[0], line[1], line[5], line[6]
+		name, goroutines, toRedsync, toFenced := line[0], line[1], line[5], line[6]
 		rows = append(rows, name+" "+goroutines)
 		if name == "redsync" {
 			assert.Equal(t, "1.00", toRedsync, "row %q", line)
 		}
-		assert.Equal(t, "–", toRueidislock, "row %q", line)
+		assert.Equal(t, "–", toFenced, "row %q", line)
 	}
-	assert.Equal(t, []string{
-		"reqlock 1", "redsync 1", "reqlock 4", "redsync 4", "reqlock 8", "redsync 8", "reqlock 64", "redsync 64",
-	}, rows)
+	assert.Equal(t, []string{"reqlock 1", "redsync 1", "reqlock 8", "redsync 8", "reqlock 64", "redsync 64"}, rows)
+}
+
+func TestFencedPeerIssuesFences(t *testing.T) {
+	server := redistest.Start(t)
+	p := start(t, "-quick", "-pairs", "-only", "redsync+pipeline+fence", "-redis", server.Addr())
+	require.Zero(t, wait(t, p))
+
+	assert.NotEmpty(t, server.Keys("fence:bench:*"))
 }
 
 func TestInvalidArgumentsAreReported(t *testing.T) {

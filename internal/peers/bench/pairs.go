@@ -26,8 +26,8 @@ const (
 )
 
 var (
-	pairedLevels    = []int{1, 4, 8, 64} // numbers of goroutines
-	pairedBaselines = []string{"redsync", "rueidislock"}
+	pairedLevels    = []int{1, 8, 64} // numbers of goroutines
+	pairedBaselines = []string{"redsync", fencedName}
 )
 
 // A slice is the result of one peer in one round.

@@ -28,6 +28,9 @@ const (
 	redsynclockName = "redsynclock"
 )
 
+// fencedName is the peer with pipelining and the fence script. Its rate is the target for the Lockers.
+const fencedName = "redsync+pipeline+fence"
+
 // peers lists all peers in the order of the tables.
 var peers = []peer{
 	{redislockName, "", openReqlock},
@@ -36,6 +39,9 @@ var peers = []peer{
 	{"redsync", "github.com/go-redsync/redsync/v4", openRedsync},
 	{"bsm/redislock", "github.com/bsm/redislock", openBSM},
 	{"rueidislock", "github.com/redis/rueidis", openRueidislock},
+	{"redsync+pipeline", "", openPipelinedRedsync},
+	{"bsm+pipeline", "", openPipelinedBSM},
+	{fencedName, "", openFencedRedsync},
 }
 
 // limit is an in-process mutex. It is an upper bound for any lock on Redis.

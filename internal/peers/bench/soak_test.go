@@ -21,9 +21,9 @@ func TestEachLockScenarioPrintsItsTable(t *testing.T) {
 	p := start(t, "-quick")
 	require.Zero(t, wait(t, p))
 	assert.NotContains(t, p.Output(), "ERROR")
-	assert.Regexp(t, `reqlock, singleshard, redsynclock, redsync v\S+, bsm/redislock v\S+, rueidislock v\S+, on go-redis v\S+; \d+ cores, go\S+ \S+, Redis \d\S+; quick: .+\n`, p.Output())
+	assert.Regexp(t, `reqlock, singleshard, redsynclock, redsync v\S+, bsm/redislock v\S+, rueidislock v\S+, .+, on go-redis v\S+; \d+ cores, go\S+ \S+, Redis \d\S+; quick: .+\n`, p.Output())
 
-	all := []string{"reqlock", "singleshard", "redsynclock", "redsync", "bsm/redislock", "rueidislock"}
+	all := []string{"reqlock", "singleshard", "redsynclock", "redsync", "bsm/redislock", "rueidislock", "redsync+pipeline", "bsm+pipeline", "redsync+pipeline+fence"}
 	limited := append(slices.Clone(all), "sync.Mutex")
 	for _, c := range []struct {
 		scenario string
