@@ -116,6 +116,19 @@ func TestDoubleClickDoesNotTakeAnUnzippedBodyForEmpty(t *testing.T) {
 	}
 }
 
+func TestDoubleClickAcceptsAnUnreadZippedBodyThatIsEmpty(t *testing.T) {
+	cases := unzippings()
+	maps.DeleteFunc(cases, func(_ string, u unzipping) bool { return len(u.then) > 0 })
+
+	for name, u := range cases {
+		t.Run(name, func(t *testing.T) {
+			order := u.serve(t, newClickGuard(t, new(guardtest.Events)))
+			assert.Equal(t, "run 1", order("").Text)
+			assert.Equal(t, "run 1", order("").Text)
+		})
+	}
+}
+
 func TestOptionalKeyDoesNotTakeAnUnzippedBodyForEmpty(t *testing.T) {
 	// A key function cannot distinguish these replacements from an empty body.
 	cases := unzippings()

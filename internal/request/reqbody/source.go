@@ -19,6 +19,7 @@ type source struct {
 	kind     sourceKind
 	started  bool          // whether the reader had been used before Peek
 	noChunk  bool          // whether the reader is chunked, and had not read a chunk with data before Peek
+	gzip     bool          // whether the reader is a gzip.Reader, the only decompressor for which started is known
 	received reflect.Value // byte counter of an HTTP/2 stream; safe to read after EOF
 }
 
@@ -41,7 +42,7 @@ func (s source) isWhole(r *http.Request, data []byte) bool {
 	case s.received.CanInt():
 		return size == s.received.Int()
 	case size == 0:
-		return s.kind == network && r.ContentLength < 0
+		return s.gzip || (s.kind == network && r.ContentLength < 0)
 	default:
 		return s.explainsLength(r, data)
 	}
@@ -145,7 +146,12 @@ func asBuffer(v reflect.Value) *Buffer {
 // no bytes, so only reads before Peek and reads from the Buffer itself count.
 func (b *Buffer) describe() source {
 	readSincePeek := b.offset != 0 || b.spent
-	return source{kind: b.source.kind, started: readSincePeek || b.source.started, noChunk: b.source.noChunk && !readSincePeek}
+	return source{
+		kind:    b.source.kind,
+		started: readSincePeek || b.source.started,
+		noChunk: b.source.noChunk && !readSincePeek,
+		gzip:    b.source.gzip,
+	}
 }
 
 // describeForeign describes a reader of the standard library or of quic-go by its private fields.
@@ -175,7 +181,8 @@ func describeForeign(v reflect.Value) (s source, known bool) {
 		return source{kind: memory, started: anySet(v, "i", "off")}, true
 
 	case "gzip.Reader":
-		return source{kind: decompressor, started: anySet(v, "size", "err")}, true // At the end, size is 0 again.
+		started := anySet(v, "size", "err") // At the end, size is 0 again.
+		return source{kind: decompressor, started: started, gzip: v.FieldByName("err").IsValid()}, true
 	}
 	return source{}, false
 }
