@@ -257,6 +257,8 @@ func TestSocketPageWithdrawsAQuestionThatAnotherWindowHasAskedAgain(t *testing.T
 			askAgain("more", "three")
 			b.endsWith("hi", "two", "more", "one ", socketFailed, "more", "three")
 			b.hasText("#text", "")
+
+			b.until(`JSON.parse(sessionStorage.getItem("saved:1")).length === 1`) // The storage does not grow with the history.
 		})
 	}
 }
