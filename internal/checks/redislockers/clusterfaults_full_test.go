@@ -138,14 +138,20 @@ func TestRemovedNodeThatKeepsRunningRejectsNothing(t *testing.T) {
 	cluster := redistest.StartCluster(t)
 	masters := cluster.Masters()
 	removed := cluster.Replica(masters[0])
-	var othersRefuse atomic.Bool
+	var othersRefuse, reloadsHang atomic.Bool
 	refuse := func(_ context.Context, args []any) {
 		if args[0] == "cluster" && othersRefuse.Load() {
 			args[1] = "unknown"
 		}
 	}
+	hang := func(_ context.Context, args []any) {
+		if args[0] == "cluster" && reloadsHang.Load() {
+			<-t.Context().Done()
+		}
+	}
 	client := cluster.Client()
 	client.OnNewNode(func(node *redis.Client) {
+		node.AddHook(hook{before: hang})
 		if node.Options().Addr != removed.Addr() {
 			node.AddHook(hook{before: refuse})
 		}
@@ -166,15 +172,20 @@ func TestRemovedNodeThatKeepsRunningRejectsNothing(t *testing.T) {
 		}
 	}
 
-	for _, key := range []string{"used", "unused"} {
+	loadEmptyMap := func() {
 		othersRefuse.Store(true) // The application's client must get its map from the removed node.
+		defer othersRefuse.Store(false)
 		reloadMap(t, client)
-		_, err := client.MasterForKey(t.Context(), key)
+		_, err := client.MasterForKey(t.Context(), "any")
 		require.Error(t, err)
-		othersRefuse.Store(false)
-
-		assert.NoError(t, running.try(t.Context(), key))
 	}
+
+	loadEmptyMap()
+	assert.NoError(t, running.try(t.Context(), "unused"))
+
+	loadEmptyMap()
+	reloadsHang.Store(true)
+	assert.NoError(t, running.try(t.Context(), "used"))
 }
 
 func TestPodThatStartsBeforeTheClusterHasSlotsRecovers(t *testing.T) {
