@@ -247,25 +247,36 @@ func TestSharedWebhookLeavesGinsWriterToTheSharer(t *testing.T) {
 	})
 }
 
-// The status of the forwarding handler must not confirm an event whose handler has given up.
+// A status from before the cancellation must not confirm an event whose handler has given up.
 func TestWebhookRunsAgainIfTheTargetOfItsForwardIsCancelled(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		runs := 0
-		accept := func(c *gin.Context) { c.Status(http.StatusAccepted) }
-		router := gin.New()
-		router.POST("/", ginlock.Wrap(webhookGuard(t)), accept, forwardTo(router, "/new"))
-		router.POST("/new", func(c *gin.Context) {
-			runs++
-			<-c.Request.Context().Done()
-		})
+	type fn = gin.HandlerFunc
+	none := func(*gin.Context) {}
+	accept := func(c *gin.Context) { c.Status(http.StatusAccepted) }
 
-		for range 2 {
-			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-			router.ServeHTTP(httptest.NewRecorder(), request(t, http.MethodPost, "/", `{"id":"1"}`).WithContext(ctx))
-			cancel()
-		}
-		assert.Equal(t, 2, runs)
-	})
+	for name, tt := range map[string]struct{ beforeForward, targetGuard, beforeWork fn }{
+		"status before the forward":  {accept, none, none},
+		"status in both routes":      {accept, none, func(c *gin.Context) { c.Status(http.StatusNoContent) }},
+		"status of a guarded target": {none, ginlock.New(memlock.New(), user), accept},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				runs := 0
+				router := gin.New()
+				router.POST("/", ginlock.Wrap(webhookGuard(t)), tt.beforeForward, forwardTo(router, "/new"))
+				router.POST("/new", tt.targetGuard, tt.beforeWork, func(c *gin.Context) {
+					runs++
+					<-c.Request.Context().Done()
+				})
+
+				for range 2 {
+					ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+					router.ServeHTTP(httptest.NewRecorder(), request(t, http.MethodPost, "/", `{"id":"1"}`).WithContext(ctx))
+					cancel()
+				}
+				assert.Equal(t, 2, runs)
+			})
+		})
+	}
 }
 
 // gin-contrib/timeout responds on gin's own writer while the handler still runs.
