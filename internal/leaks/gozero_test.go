@@ -5,7 +5,6 @@ package leaks_test
 import (
 	"fmt"
 	"net/http"
-	"sync"
 	"testing"
 	"time"
 
@@ -14,6 +13,7 @@ import (
 	zerohandler "github.com/zeromicro/go-zero/rest/handler"
 
 	"github.com/reqlock/reqlock/httplock"
+	"github.com/reqlock/reqlock/internal/leaks/shop-go-zero/pool"
 	"github.com/reqlock/reqlock/middleware/memlock"
 )
 
@@ -34,22 +34,6 @@ func (w flushingWriter) WriteHeader(status int) {
 
 func flushAtStatus(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { next.ServeHTTP(flushingWriter{w}, r) })
-}
-
-// A pooledWriter keeps its target until another request takes the writer from the pool.
-type pooledWriter struct{ http.ResponseWriter }
-
-func (w *pooledWriter) Flush() { w.ResponseWriter.(http.Flusher).Flush() }
-
-func poolWriters(next http.Handler) http.Handler {
-	pool := sync.Pool{New: func() any { return new(pooledWriter) }}
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		pooled := pool.Get().(*pooledWriter)
-		defer pool.Put(pooled)
-
-		pooled.ResponseWriter = w
-		next.ServeHTTP(pooled, r)
-	})
 }
 
 func TestLateFailureBehindGoZeroGivesTheNextUserNoBytesAndNoCookie(t *testing.T) {
@@ -81,7 +65,7 @@ func TestLateFailureBehindGoZeroGivesTheNextUserNoBytesAndNoCookie(t *testing.T)
 				routes.Handle("POST /account/{order}", plainHandler(account, lastSegment))
 				var h http.Handler = routes
 				if tt.pooled {
-					h = poolWriters(h)
+					h = pool.Writers(h)
 				}
 				s := new(site)
 				s.client, s.url = serve(t, h)

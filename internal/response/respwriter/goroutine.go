@@ -14,8 +14,7 @@ import (
 
 const (
 	ginModule      = "github.com/gin-gonic/gin"
-	goZeroModule   = "go-zero/" // without its owner, so that a fork matches too
-	goZeroHandlers = goZeroModule + "rest/handler"
+	goZeroHandlers = "go-zero/rest/handler" // without its owner, so that a fork matches too
 )
 
 var (
@@ -75,16 +74,18 @@ func (s *stack) add(f runtime.Frame) {
 // foreignWriterAroundGoZero reports whether w leads to go-zero's timeout, and that timeout writes to a wrapper
 // of another module, such as a compressor. A pool can give that wrapper to another user at any moment.
 func foreignWriterAroundGoZero(w http.ResponseWriter) bool {
-	passedTimeout := false
+	goZeroModule := "" // known once the search has passed the timeout's writer
 	v := reflect.ValueOf(w)
 	for depth := 0; v.IsValid() && depth < maxDepth; depth++ {
 		pkg := packageOf(v)
-		foreign := !strings.Contains(pkg, goZeroModule) && !(serverWriterRef{v}).ofNetHTTP()
-		if passedTimeout && foreign {
+		foreign := !strings.HasPrefix(pkg, goZeroModule) && !(serverWriterRef{v}).ofNetHTTP()
+		if goZeroModule != "" && foreign {
 			return true
 		}
 
-		passedTimeout = passedTimeout || strings.HasSuffix(pkg, goZeroHandlers)
+		if strings.HasSuffix(pkg, goZeroHandlers) {
+			goZeroModule = strings.TrimSuffix(pkg, "rest/handler")
+		}
 		v = wrappedWriter(v)
 	}
 	return false
