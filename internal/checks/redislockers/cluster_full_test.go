@@ -3,9 +3,11 @@
 package redislockers_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -71,9 +73,16 @@ func TestNodeHookWithAHashTagKeepsItsKeys(t *testing.T) {
 		name := "{shop}:" + text(key)
 		return &name
 	}))))
-	rival := startPod(t, "redsynclock", cluster.Client(addNodeHook(replaceKeys(func(key any) any {
-		return "{shop}:" + text(key)
-	}))))
+	client := cluster.Client(addNodeHook(replaceKeys(func(key any) any { return "{shop}:" + text(key) })))
+	var mapLoads atomic.Int64
+	client.OnNewNode(func(node *redis.Client) {
+		node.AddHook(hook{before: func(_ context.Context, args []any) {
+			if args[0] == "cluster" && args[1] == "shards" {
+				mapLoads.Add(1)
+			}
+		}})
+	})
+	rival := startPod(t, "redsynclock", client)
 	owner := cluster.Owner("shop")
 
 	for _, master := range cluster.Masters() {
@@ -87,6 +96,7 @@ func TestNodeHookWithAHashTagKeepsItsKeys(t *testing.T) {
 		}
 		assert.Equal(t, []string{releasedName}, owner.Keys("*mutex:"+key))
 	}
+	assert.EqualValues(t, 1, mapLoads.Load(), "these redirects do not mean that the slot map is outdated")
 }
 
 // The marker of an interrupt has no hash tag, so a prefix changes its slot. A repeated prefix is harmless
