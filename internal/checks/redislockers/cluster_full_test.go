@@ -45,7 +45,11 @@ func TestRedirectWithAPrefixHookGrantsNoHeldKey(t *testing.T) {
 			}
 
 			startPod(t, tt.kind, cluster.Client(addHook)).hold(t, key)
-			rival := startPod(t, tt.kind, cluster.Client(addHook))
+			var slotMap atomic.Pointer[redis.ClusterSlotsCmd] // A reload in the background must not update the map early.
+			slotMap.Store(masters[0].Client().ClusterSlots(t.Context()))
+			rival := startPod(t, tt.kind, cluster.Client(addHook, func(o *redis.ClusterOptions) {
+				o.ClusterSlots = func(context.Context) ([]redis.ClusterSlot, error) { return slotMap.Load().Result() }
+			}))
 			require.ErrorIs(t, rival.try(t.Context(), key), lock.ErrBusy)
 
 			owner := masters[1]
@@ -60,6 +64,7 @@ func TestRedirectWithAPrefixHookGrantsNoHeldKey(t *testing.T) {
 			require.ErrorIs(t, newcomer.try(t.Context(), key), lock.ErrBusy) // loads the scripts
 			assert.ErrorIs(t, rival.try(t.Context(), key), tt.want)
 
+			slotMap.Store(owner.Client().ClusterSlots(t.Context()))
 			followsTheSlot := func() bool { return errors.Is(rival.try(t.Context(), key), lock.ErrBusy) }
 			assert.Eventually(t, followsTheSlot, 10*time.Second, 10*time.Millisecond)
 		})
