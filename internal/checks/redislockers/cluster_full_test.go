@@ -46,7 +46,11 @@ func TestRedirectWithAPrefixHookGrantsNoHeldKey(t *testing.T) {
 
 			startPod(t, tt.kind, cluster.Client(addHook)).hold(t, key)
 			var slotMap atomic.Pointer[redis.ClusterSlotsCmd] // A reload in the background must not update the map early.
-			slotMap.Store(masters[0].Client().ClusterSlots(t.Context()))
+			loadMap := func(from *redistest.Server) {
+				//lint:ignore SA1019 ClusterOptions.ClusterSlots needs the reply of this command.
+				slotMap.Store(from.Client().ClusterSlots(t.Context()))
+			}
+			loadMap(masters[0])
 			rival := startPod(t, tt.kind, cluster.Client(addHook, func(o *redis.ClusterOptions) {
 				o.ClusterSlots = func(context.Context) ([]redis.ClusterSlot, error) { return slotMap.Load().Result() }
 			}))
@@ -64,7 +68,7 @@ func TestRedirectWithAPrefixHookGrantsNoHeldKey(t *testing.T) {
 			require.ErrorIs(t, newcomer.try(t.Context(), key), lock.ErrBusy) // loads the scripts
 			assert.ErrorIs(t, rival.try(t.Context(), key), tt.want)
 
-			slotMap.Store(owner.Client().ClusterSlots(t.Context()))
+			loadMap(owner)
 			followsTheSlot := func() bool { return errors.Is(rival.try(t.Context(), key), lock.ErrBusy) }
 			assert.Eventually(t, followsTheSlot, 10*time.Second, 10*time.Millisecond)
 		})
