@@ -56,8 +56,8 @@ func TestFlaggedMasterKeepsItsGracePeriod(t *testing.T) {
 	}
 }
 
-func TestHangingMasterRejectsNoKeyOfAnotherMaster(t *testing.T) {
-	t.Parallel()
+// Each rejected call leaves a release that its pod repeats, so this test would starve parallel tests.
+func TestHangingMasterRejectsNoOtherKey(t *testing.T) {
 	cluster, victim := startShards(t)
 	hanging := keyOn(cluster, victim, "hanging")
 	healthy := healthyKeys(cluster)
