@@ -4,8 +4,8 @@
 //	footprint [-redsync] [-model ADDRESS] REDIS_ADDRESS
 //
 // POST /all/{chat} has join, replay, resume and a token quota with their default options.
-// POST /none/{chat} has no guard. The query sets the answer: tokens=300&pause=20ms.
-// hold=3s delays its end.
+// POST /click/{chat} has preset.DoubleClick, and POST /none/{chat} has no guard.
+// The query sets the answer: tokens=300&pause=20ms. hold=3s delays its end.
 //
 // Under /sdk, the same routes get the answer from another pod, through OpenAI's SDK. The guard is
 // then preset.Chat with a budget. history=100000 adds that number of bytes to the prompt.
@@ -66,10 +66,12 @@ func main() {
 		middleware.WithQuota(must(quota.For(locks, scopes)))))
 	chats := must(preset.Chat(locks, preset.ChatConfig{User: chat, Session: chat},
 		middleware.WithQuota(must(quota.For(locks, scopes, quota.WithTransport())))))
+	clicks := must(preset.DoubleClick(locks, preset.DoubleClickConfig{User: chat, Resource: chat}))
 
 	mux := http.NewServeMux()
 	mux.Handle("POST /all/{chat}", httplock.Wrap(all)(http.HandlerFunc(answer)))
 	mux.HandleFunc("GET /all/{chat}", all.Resume)
+	mux.Handle("POST /click/{chat}", httplock.Wrap(clicks)(http.HandlerFunc(answer)))
 	mux.HandleFunc("POST /none/{chat}", answer)
 	mux.Handle("POST /sdk/all/{chat}", httplock.Wrap(chats)(relay(*model, quota.Transport(nil))))
 	mux.Handle("POST /sdk/none/{chat}", relay(*model, http.DefaultTransport))
