@@ -118,6 +118,25 @@ func TestStoreDeletesExpiredRecordsInBatches(t *testing.T) {
 
 var testClaim = records.Claim{Fence: 7, Keep: time.Hour}
 
+// If all analyzed rows had expired, the index on expires_at looks cheaper than the primary key.
+func TestReadOfShortLivedRecordsUsesThePrimaryKey(t *testing.T) {
+	t.Parallel()
+	const insert = `INSERT INTO reqlock_records
+		SELECT sha256(($1::text || n)::bytea), 'written', 1, '', now() + $1::interval FROM generate_series(1, 2000) n`
+	pool := migrated(t, pgtest.Database(t))
+	execSQL(t, pool, "ALTER TABLE reqlock_records SET (autovacuum_enabled = false)")
+	execSQL(t, pool, insert, "-1 min")
+	execSQL(t, pool, "ANALYZE reqlock_records")
+	execSQL(t, pool, insert, "1 min")
+
+	store := openStore(t, pool)
+	_, err := store.Get(t.Context(), testRecord)
+	require.NoError(t, err)
+	require.NoError(t, store.Close()) // A session reports its statistics when it ends.
+
+	awaitCount(t, pool, "pg_stat_user_indexes WHERE indexrelname = 'reqlock_records_pkey' AND idx_scan > 0", 1)
+}
+
 // forRecords calls f concurrently for n different records.
 func forRecords(n int, f func(records.ID)) {
 	var calls sync.WaitGroup

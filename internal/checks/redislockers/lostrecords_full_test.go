@@ -67,6 +67,33 @@ func TestNoOperationRunsAgainAfterACrash(t *testing.T) {
 	}
 }
 
+func TestNoOperationRunsAgainAfterACrashOfASeparateStore(t *testing.T) {
+	t.Parallel()
+	locks, store := redistest.Start(t), redistest.Start(t)
+	startOn := func(storeAddr string) (services []*service) {
+		for _, kind := range kinds {
+			client := redis.NewClient(&redis.Options{Addr: storeAddr})
+			t.Cleanup(func() { _ = client.Close() })
+			s := newServiceOn(t, payment, startPod(t, kind, locks.Client()).locks, startPod(t, kind, client).locks)
+			s.kind = kind
+			s.features = []feature{payment}
+			services = append(services, s)
+		}
+		return services
+	}
+	link := redistest.NewProxy(t, store.Addr())
+	workers := startOn(link.Addr())
+	others := startOn(store.Addr())
+	finish(t, others, "early")
+	finish(t, workers, "finished")
+
+	link.Hold(true) // The retries arrive before the workers can restore their claims.
+	store.Restart()
+	time.AfterFunc(time.Second, func() { link.Hold(false) })
+
+	assertRetries(t, others, map[string]outcome{"finished": unknown})
+}
+
 func TestNoOperationRunsAgainAfterASentinelFailover(t *testing.T) {
 	t.Parallel()
 	topology := redistest.StartSentinel(t)

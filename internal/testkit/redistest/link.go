@@ -53,7 +53,7 @@ func (l *link) serve(ctx context.Context) {
 
 // connect dials the server. If that fails, it resets the link.
 func (l *link) connect(ctx context.Context) (net.Conn, bool) {
-	server, err := new(net.Dialer).DialContext(ctx, "tcp", l.proxy.target)
+	server, err := new(net.Dialer).DialContext(ctx, "tcp", *l.proxy.target.Load())
 	l.proxy.mu.Lock()
 	defer l.proxy.mu.Unlock()
 	if err != nil {

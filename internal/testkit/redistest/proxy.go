@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -19,7 +20,7 @@ import (
 type Proxy struct {
 	t      testing.TB
 	addr   string // where the proxy listens
-	target string
+	target atomic.Pointer[string]
 
 	wg sync.WaitGroup // all goroutines of the proxy
 
@@ -45,7 +46,8 @@ type Proxy struct {
 func NewProxy(t testing.TB, addr string) *Proxy {
 	t.Helper()
 	l := listen(t)
-	p := &Proxy{t: t, addr: l.Addr().String(), target: addr, listener: l, links: make(map[*link]struct{})}
+	p := &Proxy{t: t, addr: l.Addr().String(), listener: l, links: make(map[*link]struct{})}
+	p.MoveTo(addr)
 	t.Cleanup(p.close)
 	p.wg.Go(func() { p.accept(l) })
 	return p
@@ -53,6 +55,9 @@ func NewProxy(t testing.TB, addr string) *Proxy {
 
 // Addr returns the host:port of the proxy. The address never changes.
 func (p *Proxy) Addr() string { return p.addr }
+
+// MoveTo leads new connections to addr, like a host name that moves. Open connections keep their server.
+func (p *Proxy) MoveTo(addr string) { p.target.Store(&addr) }
 
 // Delay adds a latency of d in each direction, so a round trip takes 2·d longer. It applies to
 // bytes that the proxy receives from now on. It does not reduce throughput, reorder bytes or delay
