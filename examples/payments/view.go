@@ -29,7 +29,7 @@ func viewOf(o order, intent *stripe.PaymentIntent) view {
 	}
 
 	v := view{Cents: o.cents, State: stateUnpaid}
-	v.Paid = o.paid || intent.Status == stripe.PaymentIntentStatusSucceeded
+	v.Paid = o.paid || o.refunded || intent.Status == stripe.PaymentIntentStatusSucceeded
 
 	switch {
 	case o.refunded:

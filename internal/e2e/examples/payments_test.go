@@ -236,6 +236,23 @@ func TestPaymentCancelsAChallengeThatACardCannotReplace(t *testing.T) {
 	assert.Equal(t, []string{"first"}, s.chargedCards(t, "42"))
 }
 
+func TestPaymentIsRefundedBeforeTheDatabaseShowsIt(t *testing.T) {
+	t.Parallel()
+	s := startPaymentService(t, pgtest.Database(t))
+	s.loseReply(t, "42/pay")
+	require.False(t, s.isPaid(t, "42"))
+
+	s.providerDown.Store(true)
+	resp := s.pods[1].post(t, "42/refund", "a", "")
+	assert.Equal(t, http.StatusServiceUnavailable, resp.StatusCode)
+	assert.Contains(t, bodyOf(t, resp), "not confirmed")
+
+	s.providerDown.Store(false)
+	assert.Equal(t, http.StatusAccepted, s.pods[1].post(t, "42/refund", "a", "").StatusCode)
+	assert.Len(t, s.ledger(t, "refunds", "42"), 1)
+	assert.JSONEq(t, `{"cents":1999,"paid":true,"state":"refunded"}`, bodyOf(t, s.pods[0].send(t, "ann", "GET /orders/42?stored=1", "")))
+}
+
 func TestPaymentWebhooksUpdateOrdersWithoutAPayer(t *testing.T) {
 	t.Parallel()
 	s := startPaymentService(t, pgtest.Database(t))
