@@ -72,6 +72,23 @@ func TestChatPagesKeepTextAndReportAMissingAnswer(t *testing.T) {
 			call.finish("one")
 			b.endsWith("hi", empty, "hi", "one")
 		},
+		"two tabs that resend after an empty answer get one new answer": func(t *testing.T, s *site, b tab) {
+			const empty = "The model sent no text."
+			b.say("hi")
+			s.nextCall().finish("")
+			b.endsWith("hi", empty)
+			s.untilKeysHeld(0)
+
+			second := s.open("1")
+			second.endsWith("hi", empty)
+			second.doubleClick("#send")
+			s.nextCall().finish("one")
+			second.endsWith("hi", empty, "hi", "one")
+
+			b.doubleClick("#send")
+			b.endsWith("hi", empty, "hi", "one")
+			b.hasText("#text", "")
+		},
 		"an extended question survives a reload, and reaches the model once": func(t *testing.T, s *site, b tab) {
 			sendToFailingModel(s, b)
 			b.enter("hi, and more")

@@ -12,6 +12,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// tallQuestion gives the field its greatest height.
+const tallQuestion = "1\n2\n3\n4\n5\n6\n7\n8"
+
+// lowWindow has the size of a phone on its side.
+var lowWindow = chromedp.EmulateViewport(750, 300)
+
 // focus sends the event that a window gets when the user returns to it. Headless windows never lose the focus.
 func (b tab) focus() {
 	b.t.Helper()
@@ -51,9 +57,12 @@ func (b tab) pressEnterAt(at time.Time) {
 }
 
 // pressEnterLater sends an Enter that comes too late to be the second half of a double press.
-func (b tab) pressEnterLater() {
+// It returns the time for the second half of a new double press.
+func (b tab) pressEnterLater() (second time.Time) {
 	b.t.Helper()
-	b.pressEnterAt(time.Now().Add(time.Second))
+	first := time.Now().Add(time.Second)
+	b.pressEnterAt(first)
+	return first.Add(300 * time.Millisecond)
 }
 
 // pressEnterOn presses Enter on a button, and returns the time for the second half of a double press.
@@ -94,6 +103,28 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 			b.clickAgain("#send")
 			b.hasText("#text", "hi")
 			assert.EqualValues(t, 1, s.posts.Load())
+		},
+		"an Enter during an answer does not block the next Enter": func(t *testing.T, s *site, b tab) {
+			call := begin(s, b)
+			b.typeOn("more")
+			second := b.pressEnterLater()
+			call.finish("two")
+			b.endsWith("hi", "one two")
+
+			b.pressEnterAt(second)
+			b.shows("hi", "one two", "more")
+			s.nextCall().finish("three")
+			b.endsWith("hi", "one two", "more", "three")
+		},
+		"a tall question leaves space for its error in a low window": func(t *testing.T, s *site, b tab) {
+			b.do(lowWindow)
+			s.modelFailure.Store(&wrongKey)
+			b.say(tallQuestion)
+			s.nextCall()
+			b.endsWith(tallQuestion, unavailable)
+			b.hasText("#text", tallQuestion)
+			b.isInView("#error")
+			b.isInView("#send")
 		},
 		"pasted code, Enter and a long text": func(t *testing.T, s *site, b tab) {
 			const code = "  def f():\n\n\treturn '你好'\n"

@@ -60,6 +60,14 @@ func (b tab) hasText(selector, text string) {
 	b.until(fmt.Sprintf(`((e) => e?.value ?? e?.textContent)(document.querySelector(%q)) === %q`, selector, text))
 }
 
+// isInView waits until the whole element is on the screen, and no scrolling container hides a part of it.
+func (b tab) isInView(selector string) {
+	b.t.Helper()
+	b.run(fmt.Sprintf(`window.share = 0; new IntersectionObserver((entries) => { share = entries.at(-1).intersectionRatio }, { threshold: 0.99 })
+		.observe(document.querySelector(%q))`, selector))
+	b.until(`share >= 0.99`)
+}
+
 // skipPauses ends the client's pauses immediately, and adds their milliseconds to window.skipped.
 func (b tab) skipPauses() {
 	b.t.Helper()
