@@ -263,6 +263,61 @@ func TestSocketPageWithdrawsAQuestionThatAnotherWindowHasAskedAgain(t *testing.T
 	}
 }
 
+// holdFetches delays each new call of fetch until the test calls release.
+func (b tab) holdFetches() (release func()) {
+	b.t.Helper()
+	b.run(`{ const { fetch } = window; const { promise, resolve } = Promise.withResolvers();
+		window.fetch = (...args) => promise.then(() => fetch(...args));
+		window.releaseFetches = resolve }`)
+	return func() { b.run(`releaseFetches()`) }
+}
+
+func TestSocketPageWaitsForTheHistoryBeforeItSendsAFailedQuestion(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	b.say("hi")
+	call := s.nextCall()
+	b.warnsOnClose(false) // The page has seen its question in the history.
+	release := b.holdFetches()
+	close(call.words)
+	b.endsWith("hi", socketFailed)
+
+	second := s.open("1")
+	second.hasText("#text", "hi")
+	second.doubleClick("#send")
+	s.nextCall().finish("one")
+	second.endsWith("hi", "one")
+
+	b.focus() // The click on Send also activates the window.
+	b.doubleClick("#send")
+	b.hasText("#status", "Waiting for the history…")
+
+	release()
+	b.endsWith("hi", "one")
+	b.hasText("#text", "")
+}
+
+func TestSocketPageKeepsAFailedQuestionWhileTheHistoryIsUnavailable(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	b.say("hi")
+	close(s.nextCall().words)
+	b.endsWith("hi", socketFailed)
+
+	s.network.Refuse(true)
+	s.network.CutAll()
+	b.hasText("#status", "Connecting…")
+	b.doubleClick("#send")
+	b.endsWith("hi", socketFailed, "Your message was not sent, because the history was unavailable.")
+
+	s.network.Refuse(false)
+	b.hasText("#status", "")
+	b.hasText("#text", "hi")
+	b.doubleClick("#send")
+	s.nextCall().finish("one")
+	b.endsWith("hi", "one")
+}
+
 func TestSocketPageReportsACrashWithoutAModelCall(t *testing.T) {
 	s := startSocketSite(t)
 	b := s.tab

@@ -173,9 +173,11 @@ func TestSocketPageDoesNotRepeatAQuickFailure(t *testing.T) {
 	b.hasText("#text", "hi")
 
 	b.clickAgain("#send")
+	b.until(ready)
 	b.hasText("#text", "hi")
 
 	b.holdEnter()
+	b.until(ready)
 	b.hasText("#text", "hi")
 
 	s.nextFailure.Store(&serverError)
@@ -183,11 +185,41 @@ func TestSocketPageDoesNotRepeatAQuickFailure(t *testing.T) {
 	s.nextCall()
 	b.endsWith("hi", socketFailed)
 	b.pressEnterAt(second)
+	b.until(ready)
 	b.hasText("#text", "hi")
 
 	b.doubleClick("#send")
 	s.nextCall().finish("one")
 	b.shows("hi", "one")
+}
+
+func TestSocketPageAcceptsAnEnterThatFollowsOneDuringAnAnswer(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+
+	call := s.begin("hi")
+	b.typeOn("more")
+	second := b.pressEnterLater()
+	call.finish("two")
+	b.endsWith("hi", "one two")
+
+	b.pressEnterAt(second)
+	b.shows("hi", "one two", "more")
+	s.nextCall().finish("three")
+	b.endsWith("hi", "one two", "more", "three")
+}
+
+func TestSocketPageShowsTheFailureOfATallQuestionInALowWindow(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	b.do(lowWindow)
+
+	b.say(tallQuestion)
+	close(s.nextCall().words)
+	b.endsWith(tallQuestion, socketFailed)
+	b.hasText("#text", tallQuestion)
+	b.isInView(".note")
+	b.isInView("#send")
 }
 
 func TestSocketPageIgnoresTheEnterOfAnInputMethod(t *testing.T) {
