@@ -12,10 +12,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// BenchmarkJSONBurst fails if preset.DoubleClick takes a pod to 400 MiB while it compares 1,000
-// concurrent bodies of 200 KB.
+// BenchmarkJSONBurst fails if preset.DoubleClick takes a pod to 400 MiB during a burst of 1,000 bodies
+// of 200 KB. The pod has the settings for a container of 512 MiB, so it rejects about half of them.
 func BenchmarkJSONBurst(b *testing.B) {
-	b.Setenv("GOMEMLIMIT", "900MiB") // applies to the pods
+	b.Setenv("GOMEMLIMIT", "460MiB") // applies to the pods
 	for shape, value := range map[string]string{
 		"items":   "[" + strings.Repeat(`{"sku":"a-12345","n":1},`, 8_000) + "{}]",
 		"members": "{" + strings.Repeat(`"":0,`, 33_000) + `"":0}`,
