@@ -59,6 +59,19 @@ func TestQuorumWorksWhileOneServerHangs(t *testing.T) {
 	})
 }
 
+func TestHangingServerDoesNotUseUpATTLBelowTheTimeout(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		l, link := connect(t, bubble.NewStore(t, bubble.Quorum))
+		link.To(0).Silence()
+
+		start := time.Now()
+		lease, err := l.Acquire(t.Context(), "key", lock.Options{TTL: 500 * time.Millisecond})
+		require.NoError(t, err)
+		assert.Equal(t, 400*time.Millisecond, time.Since(start))
+		assert.NoError(t, lease.Release(t.Context()))
+	})
+}
+
 func TestQuorumWithoutAMajorityIsUnavailable(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := bubble.NewStore(t, bubble.Quorum)
