@@ -3,10 +3,14 @@
 //
 // Its package freeport reserves ports. This group imports no other, and the library does not
 // import it.
+//
+// The environment variable POSTGRES_SERVER selects the program postgres. The other programs must be
+// in the same directory.
 package pgserver
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/rand"
 	"errors"
 	"fmt"
@@ -209,10 +213,16 @@ func run(cmd *exec.Cmd) error {
 // findPrograms returns the directory of the server programs. Most packages install
 // them outside PATH.
 func findPrograms() (string, error) {
-	if path, err := exec.LookPath("postgres"); err == nil {
+	selected := os.Getenv("POSTGRES_SERVER")
+	path, err := exec.LookPath(cmp.Or(selected, "postgres"))
+	if err == nil {
 		path, err = filepath.EvalSymlinks(path)
 		return filepath.Dir(path), err
 	}
+	if selected != "" {
+		return "", fmt.Errorf("pgserver: POSTGRES_SERVER must be the absolute path of the program postgres: %w", err)
+	}
+
 	for _, dir := range []string{"/usr/lib/postgresql/*", "/usr/pgsql-*", "/opt/homebrew/opt/postgresql*", "/usr/local/opt/postgresql*"} {
 		if paths, _ := filepath.Glob(dir + "/bin/postgres"); len(paths) > 0 {
 			return filepath.Dir(paths[len(paths)-1]), nil
