@@ -68,6 +68,15 @@ func (s *Server) Clone() (*Server, error) {
 	})
 }
 
+// ReplaceData gives a stopped server a copy of the data of primary, which must be running.
+func (s *Server) ReplaceData(primary *Server) error {
+	if err := os.RemoveAll(s.DataDir()); err != nil {
+		return err
+	}
+	return run(s.command(filepath.Join(s.bin, "pg_basebackup"), "--pgdata", s.DataDir(), "--dbname", primary.URL("postgres"),
+		"--checkpoint=fast", "--no-sync", "--no-manifest"))
+}
+
 // create returns a stopped server with its own port and directory, and calls fill to create its
 // data.
 func create(password string, fill func(*Server) error) (_ *Server, err error) {

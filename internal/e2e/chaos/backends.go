@@ -15,9 +15,9 @@ type backend struct {
 	faults   []fault
 	recovery time.Duration // documented time for which a key can stay blocked after a fault
 
-	loadFaults func(*load) []fault // further faults, which start requests; can be nil
-	committed  func() []string     // returns History.Committed; nil without transactions
-	shards     *history.Shards     // effect of the current fault, which sets it; nil without shards
+	loadFaults func(*load) []fault          // further faults, which start requests; can be nil
+	commits    func() (kept, lost []string) // returns History.Committed and LostCommits; nil without transactions
+	shards     *history.Shards              // effect of the current fault, which sets it; nil without shards
 }
 
 // A setup is a back end with one of its Lockers.

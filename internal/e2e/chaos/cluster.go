@@ -33,16 +33,16 @@ func startCluster(t testing.TB, s setup) backend {
 				_, master := c.pickShard(random)
 				return master
 			}),
-			{"kill a master that returns", allData, c.killMaster},
-			{"planned failover", 0, c.failOver}, // the master waits for its replica
-			{"migrate a slot", 0, c.migrateSlot},
-			{"add a node", 0, c.addNode},
-			{"remove nodes that keep running", 0, c.removeNodes},
-			{"hang a master without a replica", 0, c.hangLoneMaster},
+			{name: "kill a master that returns", mayLose: allData, inject: c.killMaster},
+			{name: "planned failover", inject: c.failOver}, // the master waits for its replica
+			{name: "migrate a slot", inject: c.migrateSlot},
+			{name: "add a node", inject: c.addNode},
+			{name: "remove nodes that keep running", inject: c.removeNodes},
+			{name: "hang a master without a replica", inject: c.hangLoneMaster},
 		},
 		loadFaults: func(l *load) []fault {
 			// The grace periods protect the locks and the pools, and the pods restore their claims.
-			return []fault{{"crash a master without a replica", history.Results | history.Budgets, func(random *rand.Rand) {
+			return []fault{{name: "crash a master without a replica", mayLose: history.Results | history.Budgets, inject: func(random *rand.Rand) {
 				c.crashLoneMaster(random, l)
 			}}}
 		},

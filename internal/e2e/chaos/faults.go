@@ -13,6 +13,9 @@ type fault struct {
 	name    string
 	mayLose history.Loss
 	inject  func(*rand.Rand)
+
+	pause   time.Duration // documented time that the recovery takes in addition to that of the back end
+	cleanUp func()        // the step after the recovery, which the pods must not need; can be nil
 }
 
 // throttleFault gives a pod more work than its CPU limit allows.
@@ -44,8 +47,8 @@ func podFaults(l *load, config history.PodConfig) []fault {
 			p.Restart()
 			p.awaitListener()
 		}},
-		{"pause a pod", history.Contact, pauseFault("", pods).inject},
-		{throttleFault, history.Contact, func(random *rand.Rand) {
+		{name: "pause a pod", mayLose: history.Contact, inject: pauseFault("", pods).inject},
+		{name: throttleFault, mayLose: history.Contact, inject: func(random *rand.Rand) {
 			p := random.IntN(len(pods))
 			stop := pods[p].Throttle(20*time.Millisecond, 100*time.Millisecond)
 			defer stop()

@@ -107,8 +107,8 @@ func (h *harness) record(o options) *history.History {
 	}
 	recorded := &history.History{Runs: h.runs(), Responses: load.recorded(), Retries: results.retries, Swaps: h.register.completed(), Faults: injected, Stalls: stalls()}
 	recorded.Unfenced = !h.config.HasFences()
-	if h.backend.committed != nil {
-		recorded.Committed = h.backend.committed()
+	if h.backend.commits != nil {
+		recorded.Committed, recorded.LostCommits = h.backend.commits()
 	}
 	return recorded
 }
@@ -125,9 +125,16 @@ func (h *harness) inject(kind fault, random *rand.Rand) history.Fault {
 		if p.killed >= f.From {
 			f.KilledPods = append(f.KilledPods, i)
 		}
+		if p.shutDown >= f.From {
+			f.ShutDownPods = append(f.ShutDownPods, i)
+		}
 	}
-	f.Stuck = h.awaitService(h.backend.recovery)
+
+	f.Stuck = h.awaitService(h.backend.recovery + kind.pause)
 	f.Recovery = history.Now() - f.To
+	if kind.cleanUp != nil {
+		kind.cleanUp()
+	}
 	return f
 }
 

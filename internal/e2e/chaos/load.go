@@ -52,10 +52,13 @@ func keyed(c *client, req history.Request) {
 
 // checkout sends a payment. If its handler starts, the client retries until the response is final.
 func checkout(c *client, req history.Request) {
-	const attempts, pause = 60, 200 * time.Millisecond
-	if c.send(history.Response{Request: req}, clientTimeout, allEvents).Status != http.StatusOK {
-		return
+	if c.send(history.Response{Request: req}, clientTimeout, allEvents).Status == http.StatusOK {
+		retryUntilFinal(c, req)
 	}
+}
+
+func retryUntilFinal(c *client, req history.Request) {
+	const attempts, pause = 60, 200 * time.Millisecond
 	for range attempts {
 		resp := c.send(history.Response{Request: req}, clientTimeout, allEvents)
 		if resp.Succeeded() || resp.Status == http.StatusConflict && resp.Reason != "in_progress" {
@@ -180,11 +183,39 @@ func (l *load) startPayments(random *rand.Rand) {
 	const payments, steps = 4 * podCount, 30
 	root := &client{l, random}
 	for range payments {
-		name := fmt.Sprint("checkout-", random.Uint64())
-		req := history.Request{Route: history.Replay, Key: name, User: "ann", IdempotencyKey: name, Body: history.Body{Text: name, Steps: steps}}
+		req := newPayment(random, steps)
 		root.fork(func(c *client) { checkout(c, req) })
 	}
 	pace(steps * history.StepTime * 2 / 3)
+}
+
+// finishPayments sends some payments, and waits for their responses. retry starts to repeat those payments.
+func (l *load) finishPayments(random *rand.Rand) (retry func()) {
+	const count = 8 * podCount
+	root := &client{l, random}
+	var payments []history.Request
+	var running sync.WaitGroup
+	running.Add(count)
+	for range count {
+		req := newPayment(random, 1)
+		payments = append(payments, req)
+		root.fork(func(c *client) {
+			defer running.Done()
+			c.send(history.Response{Request: req}, clientTimeout, allEvents)
+		})
+	}
+	running.Wait()
+
+	return func() {
+		for _, req := range payments {
+			root.fork(func(c *client) { retryUntilFinal(c, req) })
+		}
+	}
+}
+
+func newPayment(random *rand.Rand, steps int) history.Request {
+	name := fmt.Sprint("checkout-", random.Uint64())
+	return history.Request{Route: history.Replay, Key: name, User: "ann", IdempotencyKey: name, Body: history.Body{Text: name, Steps: steps}}
 }
 
 // saturate runs handlers that compute on one pod, and waits for them.

@@ -19,17 +19,20 @@ type pod struct {
 	*proctest.Process
 	t      testing.TB
 	links  []*redistest.Proxy
+	linkTo map[string]*redistest.Proxy // by the server's address
 	addr   string
-	killed history.Time // time of the latest kill
+
+	killed, shutDown history.Time // times of the latest kill and the latest shutdown
 }
 
 func startPod(t testing.TB, config history.PodConfig, servers []string) *pod {
 	config.Listen = redistest.FreeAddr(t)
-	p := &pod{t: t, addr: config.Listen}
+	p := &pod{t: t, addr: config.Listen, linkTo: make(map[string]*redistest.Proxy)}
 	config.Proxies = make(map[string]string)
 	for _, addr := range servers {
 		link := redistest.NewProxy(t, addr)
 		p.links, config.Proxies[addr] = append(p.links, link), link.Addr()
+		p.linkTo[addr] = link
 	}
 	argument, err := json.Marshal(config)
 	if err != nil {
@@ -53,6 +56,7 @@ func (p *pod) restartAfterShutdown() {
 	if code := p.ExitCode(); code != 0 {
 		p.t.Fatalf("a pod shut down with status %d", code)
 	}
+	p.shutDown = history.Now()
 	p.Restart()
 	p.awaitListener()
 }

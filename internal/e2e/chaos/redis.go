@@ -46,8 +46,8 @@ func startMasters(t testing.TB, n int, locker string) backend {
 		faults: []fault{
 			pauseFault("pause Redis", servers),
 			fillFault(t, func(random *rand.Rand) *redistest.Server { return pick(random, servers) }),
-			{"restart Redis", 0, func(random *rand.Rand) { restart(random, (*redistest.Server).Kill) }},
-			{"restart Redis without data", mayLose, func(random *rand.Rand) {
+			{name: "restart Redis", inject: func(random *rand.Rand) { restart(random, (*redistest.Server).Kill) }},
+			{name: "restart Redis without data", mayLose: mayLose, inject: func(random *rand.Rand) {
 				restart(random, func(server *redistest.Server) { killAndErase(t, server) })
 			}},
 		},
@@ -90,14 +90,14 @@ func startSentinel(t testing.TB, _ setup) backend {
 		servers: append(s.Addrs(), addresses(s.Servers())...), recovery: gracePeriod,
 		faults: []fault{
 			fillFault(t, func(*rand.Rand) *redistest.Server { return s.Master() }),
-			{"kill the master", allData, func(*rand.Rand) {
+			{name: "kill the master", mayLose: allData, inject: func(*rand.Rand) {
 				old := s.Master()
 				old.Kill()
 				s.AwaitMaster(old)
 				old.Restart()
 				awaitReplica(t, old)
 			}},
-			{"planned failover", allData, func(*rand.Rand) {
+			{name: "planned failover", mayLose: allData, inject: func(*rand.Rand) {
 				old := s.Master()
 				s.Failover()
 				s.AwaitMaster(old)
@@ -115,11 +115,36 @@ func awaitReplica(t testing.TB, server *redistest.Server) {
 }
 
 // startSideRedis starts a store for the features that another back end lacks.
-func startSideRedis(t testing.TB) backend {
+func startSideRedis(t testing.TB) (backend, *redistest.Server) {
 	servers := redistest.StartMasters(t, 1)
 	return backend{
 		config: history.PodConfig{Redis: addresses(servers)}, servers: addresses(servers),
 		faults: []fault{fillFault(t, func(*rand.Rand) *redistest.Server { return servers[0] })},
+	}, servers[0]
+}
+
+// crashRecordsFault restarts a Redis without appendonly, which has the records but not their locks.
+// Clients retry finished payments from the moment of the crash.
+//
+// One pod reaches the new server 2 s late, as an idle pod can. Under load, all pods would otherwise
+// restore their claims immediately, and no retry would need the grace period.
+func crashRecordsFault(server *redistest.Server, l *load) fault {
+	return fault{
+		name:    "crash the Redis of the records",
+		mayLose: history.Results | history.Budgets, // The pods restore their claims, and pools have a grace period.
+		pause:   history.DefaultTTL,                // the grace period of claims
+		inject: func(random *rand.Rand) {
+			retry := l.finishPayments(random)
+			late := pick(random, l.pods).linkTo[server.Addr()]
+			late.BlackHole(true)
+			server.Kill()
+			retry()
+
+			time.Sleep(between(random, 0, history.TTL/2))
+			server.Restart()
+			time.Sleep(history.TTL)
+			late.BlackHole(false)
+		},
 	}
 }
 

@@ -24,13 +24,14 @@ func startZooKeeper(t testing.TB, _ setup) backend {
 			server.AwaitServing()
 		}
 	}
-	b := startSideRedis(t)
+	b, records := startSideRedis(t)
 	b.servers, b.config.ZooKeeper = append(b.servers, ensemble.Addrs()...), ensemble.Addrs()
 	b.recovery = history.SessionTimeout + 2*tickTime
 	b.faults = append(b.faults, []fault{
 		pauseFault("pause a server", ensemble),
-		{"kill the leader", 0, func(random *rand.Rand) { restart(random, ensemble.Leader()) }},
-		{"kill a majority", 0, func(random *rand.Rand) { restart(random, ensemble.Except(pick(random, ensemble))...) }},
+		{name: "kill the leader", inject: func(random *rand.Rand) { restart(random, ensemble.Leader()) }},
+		{name: "kill a majority", inject: func(random *rand.Rand) { restart(random, ensemble.Except(pick(random, ensemble))...) }},
 	}...)
+	b.loadFaults = func(l *load) []fault { return []fault{crashRecordsFault(records, l)} }
 	return b
 }

@@ -52,6 +52,25 @@ func withKill(h history.History, pod int) history.History {
 	return h
 }
 
+// withFaults returns h with faults that follow one another from 31 ms on.
+func withFaults(h history.History, faults ...history.Fault) history.History {
+	for i, f := range faults {
+		f.From = time.Duration(31+i) * ms
+		f.To = f.From
+		h.Faults = append(h.Faults, f)
+	}
+	return h
+}
+
+// failedOver returns a history in which the transaction A succeeded, and run B answered its retry after a failover.
+func failedOver(lostCommits ...string) history.History {
+	h := withFault(retried(200, "B 0 k ann x", "B 1 k ann x"), history.Results, 20*ms)
+	h.Runs[0].Request.Route = history.Transaction
+	h.Responses = []history.Response{{Request: h.Runs[0].Request, Events: []string{"A 0 k ann x"}}}
+	h.LostCommits = lostCommits
+	return h
+}
+
 // unknownAt returns a history in which a retry got outcome_unknown, and another one a replay at 50 ms.
 func unknownAt(at history.Time) history.History {
 	h := retried(200, "A 0 k ann x", "A 1 k ann x")
@@ -94,6 +113,8 @@ func TestChecks(t *testing.T) {
 		return runs(history.Slots, append(slices.Clone(full), other)...)
 	}
 	successor := run(2, 2000*ms, 4000*ms)
+	crash := history.Fault{MayLose: history.Results}
+	kill := history.Fault{KilledPods: []int{0}}
 
 	for _, tt := range []struct {
 		check, name         string
@@ -137,6 +158,15 @@ func TestChecks(t *testing.T) {
 		{"effects", "twice", sequential, 1, 0},
 		{"effects", "lost record", withFault(sequential, history.Records, 35*ms), 0, 1},
 		{"effects", "restored claim", withFault(sequential, history.Results, 35*ms), 1, 0},
+		{"effects", "pod killed before a crash", withFaults(sequential, kill, crash), 0, 1},
+		{"effects", "pod shut down before a crash", withFaults(sequential, history.Fault{ShutDownPods: []int{0}}, crash), 0, 1},
+		{"effects", "another pod killed before a crash", withFaults(sequential, history.Fault{KilledPods: []int{1}}, crash), 1, 0},
+		{"effects", "pod killed after a crash", withFaults(sequential, crash, kill), 1, 0},
+		{"effects", "pod killed without a crash", withFaults(sequential, kill), 1, 0},
+		{"effects", "lost commit", failedOver("A"), 0, 1},
+		{"effects", "response without a commit", failedOver(), 1, 0},
+		{"results", "lost commit", failedOver("A"), 0, 1},
+		{"results", "another commit lost", failedOver("C"), 1, 0},
 		{"results", "replayed", retried(200, "A 0 k ann x", "A 1 k ann x"), 0, 0},
 		{"results", "rejected", retried(409), 1, 0},
 		{"results", "another run", retried(200, "B 0 k ann x", "B 1 k ann x"), 1, 0},

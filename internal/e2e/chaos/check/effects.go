@@ -7,22 +7,61 @@ import (
 	"github.com/reqlock/reqlock/internal/e2e/chaos/history"
 )
 
+const (
+	exitedPod  = "lost record of an exited pod"
+	lostCommit = "commit that the standby lacked"
+)
+
 // effects checks that the handler started at most once per Idempotency-Key. On the
 // transactional route only a commit counts, and each success must have one.
 func (c *checker) effects() {
 	for _, resp := range c.Responses {
-		if resp.Request.Route == history.Transaction && len(resp.Events) > 0 && !slices.Contains(c.Committed, resp.RunID()) {
+		if resp.Request.Route != history.Transaction || len(resp.Events) == 0 {
+			continue
+		}
+		if !slices.Contains(c.Committed, resp.RunID()) && !c.excuseLostCommit(resp.RunID()) {
 			c.violation("request %s received the response of the uncommitted run %s", resp.Request.Body.Text, resp.RunID())
 		}
 	}
 	for key, runs := range c.runsBy(c.effectName) {
 		c.Cases++
 		for i, run := range runs[1:] {
-			if !c.excuse(history.Claims, runs[i], run) {
+			if !c.excuse(history.Claims, runs[i], run) && !c.excuseExit(runs[i], run) {
 				c.violation("the Idempotency-Key %s caused %v and %v", key, runs[i], run)
 			}
 		}
 	}
+}
+
+// excuseLostCommit reports whether a failover has lost the transaction of a run. If so, it counts the case.
+func (c *checker) excuseLostCommit(runID string) bool {
+	lost := slices.Contains(c.LostCommits, runID)
+	if lost {
+		c.Excused[lostCommit]++
+	}
+	return lost
+}
+
+// excuseExit reports whether a fault between two runs has lost records, and the pod of the first
+// run had exited by then. Only that pod could restore the claim. If so, it counts the case.
+func (c *checker) excuseExit(first, second *history.Run) bool {
+	if first.Request.Route == history.Transaction {
+		return false // The record and the commit are lost only together.
+	}
+
+	between := history.Span{From: first.Started, To: second.Started}
+	exited := false
+	for _, f := range c.Faults {
+		if !f.Overlaps(between) {
+			continue
+		}
+		exited = exited || f.Ended(first.Pod)
+		if exited && f.MayLose&history.Results != 0 {
+			c.Excused[exitedPod]++
+			return true
+		}
+	}
+	return false
 }
 
 func (c *checker) effectName(run *history.Run) string {
@@ -41,15 +80,20 @@ func (c *checker) results() {
 		if resp.Succeeded() && slices.Equal(resp.Events, events(run)) {
 			continue
 		}
-		losesResult := func(f history.Fault) bool {
-			// A transaction stores the result before the client receives it.
-			killed := slices.Contains(f.KilledPods, run.Pod) && run.Request.Route != history.Transaction
-			return killed || f.MayLose&history.Results != 0
-		}
-		if !c.excuseBy(history.Span{From: run.Arrived, To: resp.To}, losesResult) {
+		if !c.excuseLostResult(run, resp.To) {
 			c.violation("request %s succeeded in %v, but its retry received %d %q instead of a replay", run.Request.Body.Text, run, resp.Status, resp.Reason)
 		}
 	}
+}
+
+// excuseLostResult reports whether a fault may have lost the result of run by a time. If so, it counts the case.
+func (c *checker) excuseLostResult(run *history.Run, by history.Time) bool {
+	if run.Request.Route == history.Transaction { // It stores the result before the client receives it.
+		return c.excuseLostCommit(run.ID)
+	}
+	return c.excuseBy(history.Span{From: run.Arrived, To: by}, func(f history.Fault) bool {
+		return slices.Contains(f.KilledPods, run.Pod) || f.MayLose&history.Results != 0
+	})
 }
 
 // outcomes checks that no retry gets the final outcome_unknown for a result that is stored later.

@@ -4,6 +4,7 @@ package history
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -35,10 +36,12 @@ type History struct {
 	Responses []Response
 	Retries   []Retry
 	Swaps     []Swap
-	Committed []string // IDs of the runs whose transactions have committed
 	Faults    []Fault
 	Stalls    []Span // times in which the machine did not run the proxies
 	Unfenced  bool   // the Locker has no fences
+
+	Committed   []string // IDs of the runs whose transactions are in the database at the end
+	LostCommits []string // IDs of the runs whose transactions reached only a former primary
 }
 
 // A Run is one call of a guarded handler.
@@ -97,9 +100,9 @@ type Loss uint8
 
 // The kinds of data in a back end.
 const (
-	Locks  Loss = 1 << iota
-	Claims      // without its claim, an operation can run again
-	Results
+	Locks   Loss = 1 << iota
+	Claims       // without its claim, an operation can run again
+	Results      // the records are lost, but the pods that still run restore their claims
 	Budgets
 	Pools
 
@@ -113,13 +116,19 @@ const (
 // A Fault is an injected fault, from its start to its repair.
 type Fault struct {
 	Span
-	Name       string
-	MayLose    Loss // the exceptions that docs/reference/guarantees.md states for this fault
-	Throttled  bool // the fault only slowed down a pod
-	KilledPods []int
+	Name         string
+	MayLose      Loss // the exceptions that docs/reference/guarantees.md states for this fault
+	Throttled    bool // the fault only slowed down a pod
+	KilledPods   []int
+	ShutDownPods []int
 	Shards
 	Recovery time.Duration // time from the repair until all keys and pods had served again
 	Stuck    []string      // keys and pods that did not serve again in time
+}
+
+// Ended reports whether the process of a pod has ended in f.
+func (f Fault) Ended(pod int) bool {
+	return slices.Contains(f.KilledPods, pod) || slices.Contains(f.ShutDownPods, pod)
 }
 
 // Shards describes how a fault of one master in a Cluster affects the keys.
