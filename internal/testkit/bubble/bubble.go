@@ -12,7 +12,7 @@
 //
 // A [Store] is one, or three, miniredis servers. A [Link] is the network between one process and
 // those servers, and injects the faults. Without a fault, a round trip takes no time. A [Name]
-// adds DNS and its faults.
+// adds DNS and its faults, and a [Cluster] adds redirects and failed masters.
 //
 // A bubble has these limits:
 //   - The clock stops while a goroutine waits for a mutex or spins. If the goroutine that could end
