@@ -4,6 +4,7 @@ import (
 	"flag"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -42,18 +43,54 @@ func Isolate(t *testing.T) bool {
 		cmd.Args = append(cmd.Args, "-test.gocoverdir="+dir) // the parent reports the coverage of both
 	}
 
+	inputLog := filepath.Join(t.TempDir(), "inputs")
+	cmd.Args = append(cmd.Args, "-test.testlogfile="+inputLog)
 	cmd.Env = append(os.Environ(), isolatedEnv+"="+t.Name())
 	out, err := cmd.CombinedOutput()
 
 	ended := func(result string) bool { return strings.Contains(string(out), "--- "+result+": "+t.Name()+" (") }
 	t.Log(strings.ReplaceAll("isolated process:\n"+string(out), "\n", "\n| "))
-	switch {
-	case err != nil:
+	if err != nil {
 		t.Fatal(err)
+	}
+
+	adoptInputs(t, inputLog)
+	switch {
 	case ended("SKIP"):
 		t.SkipNow()
 	case !ended("PASS"):
 		t.Fatal("the isolated process did not run the test")
 	}
 	return true
+}
+
+// adoptInputs uses the files and environment variables that a child process has logged. go test sees only
+// the inputs of this process, and would otherwise keep its cached result after a change to them.
+func adoptInputs(t *testing.T, inputLog string) {
+	inputs, err := os.ReadFile(inputLog)
+	if err != nil {
+		t.Error(err)
+	}
+
+	dir := "." // the child's working directory
+	for line := range strings.SplitSeq(string(inputs), "\n") {
+		operation, name, _ := strings.Cut(line, " ")
+		path := name
+		if !filepath.IsAbs(path) {
+			path = filepath.Join(dir, name)
+		}
+
+		switch operation {
+		case "getenv":
+			os.Getenv(name)
+		case "chdir":
+			dir = path
+		case "stat":
+			_, _ = os.Stat(path)
+		case "open":
+			if file, err := os.Open(path); err == nil { // A missing file counts as an input too.
+				_ = file.Close()
+			}
+		}
+	}
 }

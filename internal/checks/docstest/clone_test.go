@@ -16,6 +16,7 @@ func TestCloneOnWindowsKeepsTheLineEndingsOfScripts(t *testing.T) {
 	if _, err := os.Stat(".git"); err != nil {
 		t.Skip("the source is not a clone")
 	}
+	require.FileExists(t, ".gitattributes") // Without this check, go test would not see that git reads the file.
 
 	checkedOut, err := exec.Command("git", "-c", "core.autocrlf=true", "cat-file", "--filters", "HEAD:scripts/test").Output()
 	require.NoError(t, err)

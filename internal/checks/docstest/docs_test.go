@@ -152,9 +152,9 @@ func read(t *testing.T, path string) string {
 // goFiles returns the Go files below root.
 func goFiles(t *testing.T, root string) (files []string) {
 	t.Helper()
-	require.NoError(t, filepath.WalkDir(root, func(path string, _ fs.DirEntry, err error) error {
+	require.NoError(t, filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
 		switch name := filepath.Base(path); {
-		case name == "node_modules":
+		case name == "node_modules", name == ".git" && entry.IsDir():
 			return filepath.SkipDir
 		case strings.HasSuffix(name, ".go"):
 			files = append(files, path)
