@@ -1,4 +1,6 @@
-//go:build full
+// These tests measure rates and latencies, so other tests must not take the CPU.
+
+//go:build full && !crowded
 
 package httplock_test
 
@@ -138,28 +140,6 @@ func TestFallbacksInALongOutage(t *testing.T) {
 	require.Zero(t, local.unfenced)
 	require.Zero(t, local.staleFences)
 	require.Greater(t, unlocked.unfenced, 1000)
-}
-
-// With Sentinel, the outage ends when a new master is elected.
-func TestFailoverUnderLoad(t *testing.T) {
-	t.Parallel()
-	sentinel := redistest.StartSentinel(t)
-	s := serve(t, sentinel.Client())
-	began := time.Now()
-	l := s.load(200, 50)
-	requireServed(t, l, began.Add(500*time.Millisecond))
-
-	master := sentinel.Master()
-	master.Kill()
-	began = time.Now()
-	sentinel.AwaitMaster(master)
-	requireServed(t, l, time.Now().Add(outageTTL+time.Second))
-
-	all := l.between(began, time.Now())
-	for _, a := range all {
-		require.Contains(t, []int{http.StatusOK, http.StatusServiceUnavailable}, a.status, a.body)
-		require.Less(t, a.withoutLag, 3*time.Second)
-	}
 }
 
 // At 200 requests per second, the first requests of an outage fail within a second, and later

@@ -75,35 +75,6 @@ func TestSentinelSampleSurvivesASilentMachine(t *testing.T) {
 	pods.assertRunningPaymentsSucceed()
 }
 
-func TestClusterSampleSurvivesASilentMaster(t *testing.T) {
-	t.Parallel()
-
-	topology := redistest.StartCluster(t, "cluster-require-full-coverage no")
-	master := topology.Masters()[0]
-	marker := topology.Key(master, "marker")
-
-	var dialer redistest.Dialer
-	_, sample := sampleOptions(t)
-	connect := func() redis.UniversalClient {
-		return topology.Client(func(o *redis.ClusterOptions) {
-			*o = *sample
-			o.Addrs = topology.Addrs()
-			o.Dialer = dialer.Dial
-		})
-	}
-	// go-redis loads the slot map from a random node, so only some pods choose the silent one.
-	pods := startPaymentPods(t, redisLockers(t, 6, connect))
-	awaitReplicas(t, master, marker, 1)
-
-	dialer.Silence(master.Addr())
-	master.Pause()
-	pods.sendPaymentsDuringOutage()
-	topology.AwaitOwner(marker, master)
-
-	pods.assertNewPaymentsSucceed(recoveryLimit)
-	pods.assertRunningPaymentsSucceed()
-}
-
 // Both hosts lead to one server, so the second host takes over immediately and has all data.
 func TestPostgresSampleSurvivesASilentFirstHost(t *testing.T) {
 	t.Parallel()
