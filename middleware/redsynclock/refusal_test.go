@@ -124,7 +124,9 @@ func TestJobWithTheContextOfARefusedAttemptReleasesItsKey(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		require.Empty(t, recovered)
 
-		require.ErrorIs(t, lockOnce(t, l, "key"), lock.ErrBusy)
+		// The observer's context contains the attempt only if the TTL is short: see contextForRedsync.
+		_, err = l.Acquire(t.Context(), "key", lock.Options{TTL: 500 * time.Millisecond})
+		require.ErrorIs(t, err, lock.ErrBusy)
 		require.Len(t, recovered, 1)
 
 		assert.NoError(t, lock.Do(<-recovered, l, "job", lock.Options{}, func(context.Context) error { return nil }))
