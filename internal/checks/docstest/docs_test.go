@@ -34,7 +34,7 @@ var pages = []string{"*.md", "docs/*.md", "docs/*/*.md", "examples/*.md", "examp
 
 // sources match the files that compile the Go code of the documentation.
 var sources = []string{
-	"examples/*/main.go", "examples/chat/*.go", "examples/payments/*.go", "examples/sockets/*.go",
+	"examples/*/main.go", "examples/agent/*.go", "examples/chat/*.go", "examples/payments/*.go", "examples/sockets/*.go",
 	"*/example*_test.go", "middleware/*/example*_test.go",
 	"internal/checks/docstest/*_test.go", "internal/checks/docstest/testdata/*/main.go", "internal/e2e/*/*docs_test.go",
 }
