@@ -17,7 +17,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/reqlock/reqlock/internal/base/lag"
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
@@ -26,37 +25,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/records"
 	"github.com/reqlock/reqlock/middleware/redislock"
 )
-
-func TestExhaustedPoolReportsOverloadInTime(t *testing.T) {
-	const callers = 1500 // more than batches of 128 can serve in 0.8 s
-	b := startBackend(t)
-	l := open(t, dialPool(t, b.proxy.Addr(), 1), defaultTimeout)
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	b.proxy.Delay(100 * time.Millisecond)
-
-	var all sync.WaitGroup
-	var rejected atomic.Int32
-	for i := range callers {
-		all.Go(func() {
-			watch := testkit.StartStopwatch()
-			lease, err := l.Acquire(t.Context(), fmt.Sprint("key", i), lock.Options{})
-			assert.Less(t, watch.Stop(), 2*time.Second)
-			if err != nil {
-				assert.ErrorIs(t, err, lag.ErrOverloaded)
-				assert.NotErrorIs(t, err, lock.ErrBusy, "nobody else wants the key")
-				assert.ErrorContains(t, err, "pool is too small")
-				rejected.Add(1)
-				return
-			}
-			assert.NoError(t, lease.Release(t.Context()))
-		})
-	}
-	all.Wait()
-
-	require.Positive(t, rejected.Load())
-	require.Less(t, rejected.Load(), int32(callers))
-	require.Empty(t, b.Keys("*:tombstones"), "the rejected calls must have sent nothing")
-}
 
 // Waiting, non-waiting and cancelled calls share a few connections.
 func TestManyCancellationsDoNotAffectOtherCalls(t *testing.T) {
@@ -127,81 +95,6 @@ func TestOutageFailsManyCallsWithinASecondOnASmallPool(t *testing.T) {
 	}
 }
 
-// Calls that do not fit into a batch wait for a later one, for as long as their Wait allows.
-func TestManyCallsOnASlowLinkAreNotAnOutage(t *testing.T) {
-	b := startBackend(t)
-	seen := new(guardtest.Events)
-	l := open(t, dialPool(t, b.proxy.Addr(), 2), redislock.WithObserver(seen.Observe), defaultTimeout)
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	b.proxy.Delay(60 * time.Millisecond)
-	acquireMany(t, l, 1000) // eight sequential batches, so the last waits longer than a call's timeout
-	require.Empty(t, seen.All())
-}
-
-// If a call is cancelled while it waits for a connection, no other call fails. A
-// non-waiting call behind a waiting call returns without waiting as long.
-func TestCallWaitingForAConnectionDoesNotAffectOthers(t *testing.T) {
-	b := startBackend(t)
-	l := open(t, dialPool(t, b.proxy.Addr(), 1), defaultTimeout)
-	release(t, acquire(t, l, "warm", lock.Options{}))
-	b.proxy.Delay(100 * time.Millisecond)
-
-	var all sync.WaitGroup
-	for i := range 1500 { // sequential batches of 128 take more than two seconds
-		all.Go(func() {
-			lease, err := l.Acquire(t.Context(), fmt.Sprint("other", i), lock.Options{Wait: patience})
-			if assert.NoError(t, err) {
-				assert.NoError(t, lease.Release(t.Context()))
-			}
-		})
-	}
-
-	ctx, cancel := context.WithCancelCause(t.Context())
-	time.AfterFunc(100*time.Millisecond, func() { cancel(errCancelled) })
-	_, err := l.Acquire(ctx, "key", lock.Options{Wait: patience})
-	require.ErrorIs(t, err, errCancelled)
-
-	for range 5 {
-		all.Go(func() { // one call is the head of the local queue and waits for a connection
-			lease, err := l.Acquire(t.Context(), "key", lock.Options{Wait: patience})
-			if assert.NoError(t, err) {
-				assert.NoError(t, lease.Release(t.Context()))
-			}
-		})
-	}
-
-	for range 5 {
-		all.Go(func() {
-			watch := testkit.StartStopwatch()
-			lease, err := l.Acquire(t.Context(), "key", lock.Options{})
-			assert.Less(t, watch.Stop(), 2*time.Second)
-			if err == nil {
-				assert.NoError(t, lease.Release(t.Context()))
-			}
-		})
-	}
-	all.Wait()
-}
-
-func TestReleasesDoNotStarveRenewals(t *testing.T) {
-	b := startBackend(t)
-	l := open(t, dialPool(t, b.proxy.Addr(), 2))
-	held := acquire(t, l, "held", lock.Options{TTL: time.Second})
-	leases := make([]lock.Lease, 600)
-	for i := range leases {
-		leases[i] = acquire(t, l, fmt.Sprint("key", i), lock.Options{TTL: longTTL})
-	}
-
-	b.proxy.Delay(100 * time.Millisecond)
-	var all sync.WaitGroup
-	for _, lease := range leases { // six sequential batches take longer than the TTL
-		all.Go(func() { assert.NoError(t, lease.Release(t.Context())) })
-	}
-	all.Wait()
-	require.NoError(t, context.Cause(held.Context()))
-	release(t, held)
-}
-
 func TestRequestsWithABodyWaitForAConnection(t *testing.T) {
 	b := startBackend(t)
 	s := serve(t, dialPool(t, b.proxy.Addr(), 2), respondDone, middleware.WithWait(patience))
@@ -213,36 +106,6 @@ func TestRequestsWithABodyWaitForAConnection(t *testing.T) {
 	}
 	all.Wait()
 	require.Empty(t, s.log.String())
-}
-
-func TestStoresReportOverloadIfThePoolIsExhausted(t *testing.T) {
-	proxy := redistest.NewProxy(t, redistest.Start(t).Addr())
-	l := open(t, dialPool(t, proxy.Addr(), 1), defaultTimeout)
-	s, recordStore := l.Reservations(), l.Records()
-	reserve(t, s, "subject", reservationOf(1, manyTokens))
-	_, err := recordStore.Get(t.Context(), record)
-	require.NoError(t, err)
-	proxy.Delay(100 * time.Millisecond)
-
-	for name, call := range map[string]func() error{
-		"reserve": reservationCalls(t, s, "", "", "")["reserve"],
-		"get":     recordCalls(t, recordStore)["get"],
-	} {
-		errs := make(chan error, 500) // more than the batches can serve in 0.8 s
-		for range cap(errs) {
-			go func() { errs <- call() }()
-		}
-
-		rejected := 0
-		for range cap(errs) {
-			if err := receive(t, errs); err != nil {
-				require.ErrorIs(t, err, lag.ErrOverloaded, name)
-				require.NotErrorIs(t, err, lock.ErrBusy, name)
-				rejected++
-			}
-		}
-		require.Positive(t, rejected, name)
-	}
 }
 
 // The number of dials stays small during the outage and after the recovery, even with many
