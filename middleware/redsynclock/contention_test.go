@@ -135,7 +135,9 @@ func TestOverlappingRequestsRunInOrder(t *testing.T) {
 			pods[i], _ = connect(t, store)
 		}
 
-		slowSaves := guardtest.Sequence{Requests: 4, Gap: 150 * time.Millisecond, Hold: 400 * time.Millisecond}
+		// With a Hold of 400 ms, the second request would end just as the third becomes overdue. Two pods
+		// would then send at the same instant, and miniredis interleaves the commands of two pipelines.
+		slowSaves := guardtest.Sequence{Requests: 4, Gap: 150 * time.Millisecond, Hold: 410 * time.Millisecond}
 		assert.Zero(t, slowSaves.CountReordered(t, pods))
 
 		quickSaves := guardtest.Sequence{Requests: 4, Gap: 50 * time.Millisecond, Hold: 120 * time.Millisecond}
