@@ -1,4 +1,7 @@
-//go:build full
+// The race detector makes miniredis several times slower, and these tests then take ten minutes.
+// The tests of package pace cover an outage with the race detector.
+
+//go:build full && !race
 
 package pacing
 
