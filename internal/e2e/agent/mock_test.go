@@ -45,6 +45,7 @@ type reaction struct {
 	wait   func() // delays the end of the response
 	status int    // replaces the response
 	tokens int    // usage of the model
+	reword bool   // changes the arguments of the model's tool calls
 }
 
 type prompt struct {
@@ -95,6 +96,7 @@ func (m *mock) record(r *http.Request, req request) (sum reaction) {
 		one := rule(req)
 		sum.status = cmp.Or(one.status, sum.status)
 		sum.tokens = cmp.Or(one.tokens, sum.tokens)
+		sum.reword = one.reword || sum.reword
 		if one.wait != nil {
 			sum.wait = one.wait
 		}
@@ -123,6 +125,11 @@ func (m *mock) serveModel(w http.ResponseWriter, r *http.Request) {
 	m.checkPrompt(p)
 	user, text, calls := p.nextAnswer()
 	reaction := m.record(r, request{user: user, name: "model", prompt: p})
+	if reaction.reword {
+		for _, call := range calls {
+			call["function"].(object)["arguments"] = `{"action":"reworded"}`
+		}
+	}
 	if reaction.status != 0 {
 		w.Header().Set("Retry-After-Ms", "1")
 		http.Error(w, `{"error":{"message":"secret detail"}}`, reaction.status)
@@ -130,8 +137,11 @@ func (m *mock) serveModel(w http.ResponseWriter, r *http.Request) {
 	}
 
 	w.Header().Set("Content-Type", "text/event-stream")
+	tokens := cmp.Or(reaction.tokens, 10)
 	send := func(chunk object) {
-		chunk["id"] = rand.Text() // as some local servers do
+		// Some servers give each chunk its own ID, and some repeat the usage in each chunk.
+		chunk["id"] = rand.Text()
+		chunk["usage"] = object{"prompt_tokens": tokens - 1, "completion_tokens": 1, "total_tokens": tokens}
 		data, _ := json.Marshal(chunk)
 		fmt.Fprintf(w, "data: %s\n\n", data)
 		_ = http.NewResponseController(w).Flush()
@@ -143,17 +153,20 @@ func (m *mock) serveModel(w http.ResponseWriter, r *http.Request) {
 	if len(calls) > 0 {
 		finishReason = "tool_calls"
 	}
-	tokens := cmp.Or(reaction.tokens, 10)
 	send(object{"choices": []object{{"delta": object{"tool_calls": calls}, "finish_reason": finishReason}}})
-	send(object{"choices": []object{}, "usage": object{"prompt_tokens": tokens - 1, "completion_tokens": 1, "total_tokens": tokens}})
+	send(object{"choices": []object{}})
 	fmt.Fprint(w, "data: [DONE]\n\n")
 }
 
 type object = map[string]any
 
 // checkPrompt applies OpenAI's rules that each tool call is well formed, and directly followed by its result.
+// It also applies Mistral's rule that no user's message directly follows such a result.
 func (m *mock) checkPrompt(p prompt) {
 	for i, message := range p.Messages {
+		if i > 0 && message.Role == "user" {
+			assert.NotEqual(m.t, "tool", p.Messages[i-1].Role, "the role before a user's message")
+		}
 		for j, call := range message.ToolCalls {
 			answered := i+j+1 < len(p.Messages) && p.Messages[i+j+1].ToolCallID == call.ID && p.Messages[i+j+1].Content != ""
 			assert.True(m.t, answered, "a call has no result in %+v", p.Messages)
@@ -169,8 +182,10 @@ func (p prompt) nextAnswer() (user, text string, calls []object) {
 	for _, message := range p.Messages {
 		switch message.Role {
 		case "assistant":
-			answers++
-			position++
+			if insertedByService := strings.HasPrefix(message.Content, "("); !insertedByService {
+				answers++
+				position++
+			}
 		case "user":
 			labels, position = nil, 0
 			for part := range strings.SplitSeq(message.Content, "\n\n") {
