@@ -81,7 +81,7 @@ type victim int
 
 const (
 	runner    victim = iota // the pod that runs the handler
-	bystander               // another pod, while the handler runs
+	bystander               // another pod, after the handler has begun
 	anyPod                  // a random pod at a random time
 )
 
@@ -90,11 +90,17 @@ var victims = []victim{runner, bystander, anyPod}
 // runRound sends the same request from fifty clients, kills a pod meanwhile, and returns each
 // client's final response. survived reports whether another pod ran the handler to completion.
 func runRound(t *testing.T, pods []*pod, key string, random *rand.Rand, killed victim) (answers []answer, survived bool) {
-	const clients, work = 50, 200 * time.Millisecond
+	const clients = 50
+	work := 200 * time.Millisecond
+	if killed == runner {
+		work = time.Hour // Otherwise the handler could end before a busy machine gets to the kill.
+	}
+
 	answers = make([]answer, clients)
-	before, begun := make([]int, len(pods)), starts(pods)
+	before, begun := make([]int, len(pods)), make(map[*pod]int)
 	for i, p := range pods {
 		before[i] = ended(p)
+		begun[p] = starts(p)
 	}
 
 	all := newFleet(pods)
@@ -109,7 +115,7 @@ func runRound(t *testing.T, pods []*pod, key string, random *rand.Rand, killed v
 		time.Sleep(time.Duration(random.IntN(300)) * time.Millisecond)
 	} else {
 		require.Eventually(t, func() bool {
-			dies = slices.IndexFunc(pods, func(p *pod) bool { return starts(pods) > begun && running(p) })
+			dies = slices.IndexFunc(pods, func(p *pod) bool { return starts(p) > begun[p] })
 			return dies >= 0
 		}, patience, time.Millisecond)
 	}
@@ -129,19 +135,7 @@ func runRound(t *testing.T, pods []*pod, key string, random *rand.Rand, killed v
 }
 
 // starts counts the handlers that have begun.
-func starts(pods []*pod) (n int) {
-	for _, p := range pods {
-		n += strings.Count(p.Output(), "start fence=")
-	}
-	return n
-}
-
-// running reports whether p has started a handler since its last restart and not finished it.
-func running(p *pod) bool {
-	out := p.Output()
-	out = out[max(0, strings.LastIndex(out, "listening ")):]
-	return strings.LastIndex(out, "start fence=") > max(strings.LastIndex(out, "end fence="), strings.LastIndex(out, "cut fence="))
-}
+func starts(p *pod) int { return strings.Count(p.Output(), "start fence=") }
 
 // ended counts the handlers that finished while their lease was valid.
 func ended(p *pod) (n int) {
