@@ -38,7 +38,7 @@ func (b page) do(steps ...chromedp.Action[chromedp.Void]) {
 // until waits until a JavaScript expression is true.
 func (b page) until(expression string) {
 	b.t.Helper()
-	if _, err := chromedp.Run(b.ctx, chromedp.Poll[bool](expression)); err != nil {
+	if _, err := chromedp.Run(b.ctx, chromium.Poll[bool](expression)); err != nil {
 		text, _ := chromedp.Run(b.ctx, chromedp.Evaluate[string]("document.body.innerText"))
 		b.t.Fatalf("%s: %v; the page shows %q", expression, err, text)
 	}

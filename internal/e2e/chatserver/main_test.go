@@ -203,7 +203,7 @@ func (b *browser) do(steps ...chromedp.Action[chromedp.Void]) {
 // until waits until a JavaScript expression is true.
 func (b *browser) until(expression string) {
 	b.t.Helper()
-	_, err := chromedp.Run(b.ctx, chromedp.Poll[bool](expression))
+	_, err := chromedp.Run(b.ctx, chromium.Poll[bool](expression))
 	require.NoError(b.t, err, expression)
 }
 

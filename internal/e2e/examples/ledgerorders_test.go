@@ -192,8 +192,16 @@ func (p page) reload(t *testing.T) {
 func (p page) click(t *testing.T, card string) { tab{t, p.ctx}.payWith(card) }
 
 func (p page) result(t *testing.T) outcome {
-	const finalText = `document.querySelector("#status").textContent.replace(/.*…/, "")`
-	text, err := chromedp.Run(p.ctx, chromedp.Poll[string](finalText, chromedp.WithPollingMutation(), chromedp.WithPollingTimeout(0)))
+	// chromium.Poll needs animation frames, which a hidden window lacks.
+	const finalText = `new Promise((resolve) => {
+		const check = () => {
+			const text = document.querySelector("#status").textContent.replace(/.*…/, "");
+			if (text) resolve(text);
+		};
+		new MutationObserver(check).observe(document, { childList: true, subtree: true });
+		check();
+	})`
+	text, err := chromedp.Run(p.ctx, chromedp.Evaluate[string](finalText, chromedp.EvalAwaitPromise))
 	require.NoError(t, err)
 	switch text {
 	case "Paid.":

@@ -132,7 +132,7 @@ func TestPayingPageShowsAPaymentThatOnlyTheWebhookReports(t *testing.T) {
 func (b tab) statusAfter(d time.Duration) string {
 	b.t.Helper()
 	b.until(fmt.Sprintf(`clock.hasTimer() && (clock.jump(%d), true)`, d.Milliseconds()))
-	status, err := chromedp.Run(b.ctx, chromedp.Poll[string](`clock.hasTimer() && document.querySelector("#status").textContent`))
+	status, err := chromedp.Run(b.ctx, chromium.Poll[string](`clock.hasTimer() && document.querySelector("#status").textContent`))
 	require.NoError(b.t, err)
 	return status
 }

@@ -10,6 +10,8 @@ import (
 
 	"github.com/chromedp/chromedp"
 	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/e2e/chromium"
 )
 
 // A tab shows one of the guides' pages.
@@ -32,7 +34,7 @@ func (b tab) run(script string) {
 // until waits until a JavaScript expression is true.
 func (b tab) until(expression string) {
 	b.t.Helper()
-	if _, err := chromedp.Run(b.ctx, chromedp.Poll[bool](expression)); err != nil {
+	if _, err := chromedp.Run(b.ctx, chromium.Poll[bool](expression)); err != nil {
 		text, _ := chromedp.Run(b.ctx, chromedp.Evaluate[string]("document.body.innerText"))
 		b.t.Fatalf("%s: %v; the page shows %q", expression, err, text)
 	}

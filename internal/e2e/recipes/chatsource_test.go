@@ -192,7 +192,7 @@ func TestChatWithEventSourceShowsOneResponse(t *testing.T) {
 			// A closed EventSource never connects again.
 			tab := chromium.Tab(t)
 			require.NoError(t, chromedp.Do(tab, chromedp.Navigate(s.pods[0].URL+"/?text="+url.QueryEscape(tt.question))))
-			shown, err := chromedp.Run(tab, chromedp.Poll[[]string](`source.readyState === EventSource.CLOSED && [document.querySelector("p").textContent]`))
+			shown, err := chromedp.Run(tab, chromium.Poll[[]string](`source.readyState === EventSource.CLOSED && [document.querySelector("p").textContent]`))
 			require.NoError(t, err)
 			assert.Equal(t, []string{tt.shown}, shown)
 			assert.Equal(t, tt.calls, s.model.calls.Load()-1)

@@ -137,7 +137,7 @@ func (e editor) save(version string) {
 
 // result waits for the end of a save.
 func (e editor) result(version string) string {
-	result, err := chromedp.Run(e.tab, chromedp.Poll[string]("results."+version))
+	result, err := chromedp.Run(e.tab, chromium.Poll[string]("results."+version))
 	require.NoError(e.t, err)
 	return result
 }
