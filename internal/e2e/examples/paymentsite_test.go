@@ -45,6 +45,7 @@ type paymentService struct {
 
 	webhooksTo   atomic.Pointer[pod] // receiver of the provider's events; without one, they are lost
 	providerDown atomic.Bool         // whether every call gets 503
+	forwarding   sync.RWMutex        // read-locked by each call that the provider is serving
 	held         chan *providerCall
 
 	mu       sync.Mutex
@@ -100,10 +101,8 @@ func (s *paymentService) forwardToProvider(w http.ResponseWriter, r *http.Reques
 		call.reply <- nil
 	case isHeld:
 		s.held <- call
-	case s.providerDown.Load():
-		providerCalls{call}.fail(http.StatusServiceUnavailable, "")
 	default:
-		providerCalls{call}.deliver().reply()
+		s.forwardUnlessDown(call)
 	}
 
 	select {
@@ -116,6 +115,23 @@ func (s *paymentService) forwardToProvider(w http.ResponseWriter, r *http.Reques
 		_, _ = reply.Body.WriteTo(w)
 	case <-r.Context().Done():
 	}
+}
+
+func (s *paymentService) forwardUnlessDown(call *providerCall) {
+	s.forwarding.RLock()
+	defer s.forwarding.RUnlock()
+	if s.providerDown.Load() {
+		providerCalls{call}.fail(http.StatusServiceUnavailable, "")
+		return
+	}
+	providerCalls{call}.deliver().reply()
+}
+
+// takeProviderDown first waits for the forwarded calls, so that none of them can see a later change.
+func (s *paymentService) takeProviderDown() {
+	s.forwarding.Lock()
+	defer s.forwarding.Unlock()
+	s.providerDown.Store(true)
 }
 
 func (s *paymentService) register(call *providerCall) (isHeld, isLost bool) {

@@ -94,7 +94,7 @@ func TestPaymentPageDoesNotCallAnOrderUnpaidDuringAnOutageOfTheProvider(t *testi
 	call := s.hold(t, 1, movesMoney, func() { payer.payWith("A good card") })
 	waitUntil(t, func() bool { return s.intentReads() > 0 }) // The first tab has read the unpaid intent.
 
-	s.providerDown.Store(true)
+	s.takeProviderDown()
 	call.deliver()
 	payer.do(chromedp.Reload())
 	for _, each := range []tab{b, payer} {
