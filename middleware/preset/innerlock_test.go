@@ -141,3 +141,22 @@ func TestRetryDoesNotRepeatAFunctionThatSucceededUnderALostLease(t *testing.T) {
 		}
 	}
 }
+
+func TestRetryRunsAfterAFailureThatFollowsAnIntactInnerLock(t *testing.T) {
+	for name, withLock := range innerLocks {
+		t.Run(name, func(t *testing.T) {
+			guard, err := preset.Payments(memlock.New(), payments)
+			require.NoError(t, err)
+			runs := 0
+			pod := statusRouters["httplock"]([]*middleware.Guard{guard}, func(ctx context.Context) int {
+				runs++
+				assert.NoError(t, withLock(ctx, memlock.New(), func(context.Context) error { return nil }))
+				return http.StatusBadGateway
+			})
+
+			post(pod, "ann", "k")
+			assert.Equal(t, http.StatusBadGateway, post(pod, "ann", "k").Code)
+			assert.Equal(t, 2, runs)
+		})
+	}
+}
