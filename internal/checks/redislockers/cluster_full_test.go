@@ -4,6 +4,7 @@ package redislockers_test
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"strings"
@@ -75,6 +76,20 @@ func TestRedirectWithAPrefixHookGrantsNoHeldKey(t *testing.T) {
 	}
 }
 
+// The slot map lacks the key's master, so go-redis follows the redirect. The ACL then refuses the repeated prefix.
+func TestErrorReplyAboutARenamedKeyNamesTheHook(t *testing.T) {
+	cluster := redistest.StartCluster(t)
+	masters := cluster.Masters()
+	key := "{" + cluster.Key(masters[0], "order") + "}"
+	require.NoError(t, masters[0].Client().ACLSetUser(t.Context(), "default", "resetkeys", "~shop:reqlock:*").Err())
+
+	oneMaster := []redis.ClusterSlot{{End: 16383, Nodes: []redis.ClusterNode{{Addr: masters[1].Addr()}}}}
+	p := startPod(t, "redsynclock", cluster.Client(addNodeHook(prefixAll), func(o *redis.ClusterOptions) {
+		o.ClusterSlots = func(context.Context) ([]redis.ClusterSlot, error) { return oneMaster, nil }
+	}))
+	assert.ErrorContains(t, p.try(t.Context(), key), "renames keys")
+}
+
 // A prefix with braces moves all keys to one slot, so the other masters redirect every command.
 func TestNodeHookWithAHashTagKeepsItsKeys(t *testing.T) {
 	cluster := redistest.StartCluster(t)
@@ -108,16 +123,17 @@ func TestNodeHookWithAHashTagKeepsItsKeys(t *testing.T) {
 	assert.EqualValues(t, 1, mapLoads.Load(), "these redirects do not mean that the slot map is outdated")
 }
 
-// The marker of an interrupt has no hash tag, so a prefix changes its slot. A repeated prefix is harmless
-// there, because the holder follows the same redirects. Many markers exceed the client's limit of redirects.
+// If a token has no hash tag, as in a pod of the previous release, a prefix changes the slot of its interrupt marker.
+// A repeated prefix is harmless there, because the holder follows the same redirects. Many markers exceed the
+// client's limit of redirects.
 func TestInterruptFollowsRedirectsWithAPrefixHook(t *testing.T) {
 	cluster := redistest.StartCluster(t)
-	holder := startPod(t, "redsynclock", cluster.Client(addNodeHook(prefixAll)))
+	holder := cluster.Client()
 	other := startPod(t, "redsynclock", cluster.Client(addNodeHook(prefixAll)))
 
 	for i := range 50 {
 		key := fmt.Sprintf("{%d}", i)
-		holder.hold(t, key)
+		require.NoError(t, holder.Set(t.Context(), "shop:reqlock:mutex:"+key, rand.Text(), time.Minute).Err())
 		if _, err := other.locks.Interrupt(t.Context(), key); err != nil {
 			assert.ErrorContains(t, err, "MOVED")
 		}

@@ -17,6 +17,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -93,8 +94,9 @@ func (p *pod) useRedisStore(store *redislock.Locker) {
 // prefixEnv names the prefix that a hook of the pod's Redis client adds to keys.
 const prefixEnv = "REQLOCK_TEST_HOOK_PREFIX"
 
-func redisClient(addr string) *redis.Client {
-	client := redis.NewClient(&redis.Options{Addr: addr})
+// redisClient returns a Cluster client if addr is a list with commas.
+func redisClient(addr string) redis.UniversalClient {
+	client := redis.NewUniversalClient(&redis.UniversalOptions{Addrs: strings.Split(addr, ",")})
 	if prefix := os.Getenv(prefixEnv); prefix != "" {
 		client.AddHook(prefixHook(prefix))
 	}
