@@ -170,3 +170,24 @@ func TestLeaseSurvivesAPlannedFailoverWithReadOnly(t *testing.T) {
 	}
 	require.NoError(t, lease.Release(t.Context()))
 }
+
+func TestInspectorListsAllMastersOfAWrappedClient(t *testing.T) {
+	t.Parallel()
+	cluster := redistest.StartCluster(t)
+	l := open(t, []redis.UniversalClient{wrapper{cluster.Client()}})
+	peer := open(t, []redis.UniversalClient{cluster.Client()})
+
+	var want, got []string
+	for _, master := range cluster.Masters() {
+		key := "{" + cluster.Key(master, "order") + "}"
+		hold(t, peer, key)
+		want = append(want, key)
+	}
+
+	page, err := l.Inspect(t.Context(), lock.Query{})
+	require.NoError(t, err)
+	for _, held := range page.Keys {
+		got = append(got, held.Key)
+	}
+	assert.ElementsMatch(t, want, got)
+}
