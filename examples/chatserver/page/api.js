@@ -37,8 +37,13 @@ export async function chat(request) {
     if (chunk.usage) onUsage?.(chunk.usage);
     const choice = chunk.choices?.[0];
     if (choice?.finish_reason) onFinish?.(choice.finish_reason);
-    onToken(choice?.delta?.content ?? "", id);
+    onToken(textOf(choice?.delta?.content ?? ""), id);
   }
+}
+
+// textOf returns the text of a delta's content. Mistral's reasoning models can send a list of thoughts and texts.
+function textOf(content) {
+  return Array.isArray(content) ? content.map((part) => part.text ?? "").join("") : content;
 }
 
 // models resolves to the names of the available models.

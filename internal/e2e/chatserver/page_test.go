@@ -80,6 +80,19 @@ func TestEnterDoesNotSendWithShiftDuringCompositionOrWhileHeld(t *testing.T) {
 	b.until(`document.querySelector("#text").value === "a\n"`)
 }
 
+func TestPageOmitsTheThoughtsInAListOfContent(t *testing.T) {
+	parallel(t)
+	model := startProvider(t)
+	b := openPage(t, startPod(t, "-upstream", model.url))
+	b.say("hi")
+
+	call := receive(t, model.calls)
+	call.write(`data: {"choices":[{"delta":{"content":[{"type":"thinking","thinking":[{"type":"text","text":"Hmm."}]},{"type":"text","text":"one "}]}}]}` + "\n\n")
+	call.finish("two")
+	b.until(`document.querySelector(".assistant p")?.textContent.endsWith("two")`)
+	assert.Equal(t, []string{"one two"}, b.texts(".assistant p"))
+}
+
 func TestPageSaysThatAnAnswerWasCut(t *testing.T) {
 	parallel(t)
 	end := make(chan struct{})

@@ -20,8 +20,12 @@ const (
 	glitch       = "glitch"    // word for which a call with max_tokens gets hiddenReason
 	overflow     = "overflow"  // word in place of which the model sends fullContext as an event
 	refusal      = "I refuse." // text that the model sends in the field for refusals
+	thinking     = "thinking"  // word in place of which the model sends thoughtsAndText
 	contextBytes = 400         // size of the longest prompt
 )
+
+// thoughtsAndText is the content of a chunk in which a reasoning model of Mistral begins its answer.
+const thoughtsAndText = `[{"type":"thinking","thinking":[{"type":"text","text":"Hmm."}]},{"type":"text","text":"one "}]`
 
 // A modelError is a provider's response to a call that it does not answer.
 type modelError struct {
@@ -126,7 +130,7 @@ func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 				return
 			}
 
-			field := "content"
+			delta := fmt.Sprintf(`{"content":%q}`, word)
 			switch word {
 			case expensive:
 				tokens = 12_000_000
@@ -134,9 +138,11 @@ func (s *site) serveModel(w http.ResponseWriter, r *http.Request) {
 				fmt.Fprintf(w, "data: %s\n\n", fullContext.body)
 				return
 			case refusal:
-				field = "refusal"
+				delta = fmt.Sprintf(`{"content":null,"refusal":%q}`, word)
+			case thinking:
+				delta = `{"content":` + thoughtsAndText + `}`
 			}
-			fmt.Fprintf(w, `data: {"choices":[{"delta":{%q:%q},"finish_reason":null}]}`+"\n\n", field, word)
+			fmt.Fprintf(w, `data: {"choices":[{"delta":%s,"finish_reason":null}]}`+"\n\n", delta)
 			_ = http.NewResponseController(w).Flush()
 		case <-r.Context().Done():
 			return

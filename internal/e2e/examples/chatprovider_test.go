@@ -84,6 +84,18 @@ func TestChatExplainsHowAnAnswerEnded(t *testing.T) {
 	assert.Contains(t, bodyOf(t, p.send(t, "ann", "GET /chats/broken/messages", "")), `"note":"Incomplete."`)
 }
 
+func TestChatOmitsTheThoughtsInAListOfContent(t *testing.T) {
+	s, p := startChatPod(t)
+	_, events := s.exchange(p, "1", "hi", func(c modelCall) {
+		c.words <- thinking
+		c.finish("two")
+	})
+	assert.Contains(t, events, `"delta":"one "`)
+
+	history := bodyOf(t, p.send(t, "ann", "GET /chats/1/messages", ""))
+	assert.Equal(t, "one two", gjson.Get(history, "1.text").Str)
+}
+
 func TestChatOmitsRejectedQuestionsFromThePrompt(t *testing.T) {
 	s, p := startChatPod(t, "OPENAI_API_KEY=test")
 	s.exchange(p, "1", "first", func(c modelCall) { c.finish("one") })

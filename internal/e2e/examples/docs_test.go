@@ -82,7 +82,7 @@ func (a *assistant) ask(ctx context.Context, params openai.ChatCompletionNewPara
 
 	for stream.Next() {
 		for _, choice := range stream.Current().Choices {
-			text := choice.Delta.Content + choice.Delta.Refusal
+			text := textOf(choice.Delta)
 			answer.Text += text
 			answer.FinishReason = cmp.Or(answer.FinishReason, choice.FinishReason)
 			send(text)
@@ -125,4 +125,17 @@ func (a *assistant) respond(c *gin.Context, params openai.ChatCompletionNewParam
 func _() openai.Client {
 	ai := openai.NewClient(option.WithHTTPClient(&http.Client{Transport: quota.Transport(nil)}))
 	return ai
+}
+
+// textOf is the function that the guide takes from examples/chat/response.go.
+func textOf(delta openai.ChatCompletionChunkChoiceDelta) (text string) {
+	var parts []struct{ Text string } // A thought has no such field.
+	if err := json.Unmarshal([]byte(delta.JSON.Content.Raw()), &parts); err != nil {
+		return delta.Content + delta.Refusal
+	}
+
+	for _, part := range parts {
+		text += part.Text
+	}
+	return text + delta.Refusal
 }

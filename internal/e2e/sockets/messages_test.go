@@ -32,6 +32,11 @@ func TestOnlyAResendGetsAnEarlierAnswer(t *testing.T) {
 	assert.Equal(t, "[done]6: ", ann.ask(question("m3", "")))
 }
 
+func TestAnswerOmitsTheThoughtsInAListOfContent(t *testing.T) {
+	_, a, _ := start(t)
+	assert.Equal(t, "[done]1: very thoughtful", a.connect("ann").ask(question("m1", "thoughtful?")))
+}
+
 func TestWatchGetsTheLastReplyWithoutAModelCall(t *testing.T) {
 	s, a, b := start(t)
 	ann, annOnB := a.connect("ann"), b.connect("ann")

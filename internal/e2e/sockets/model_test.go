@@ -65,6 +65,10 @@ func (m *model) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	case "endless?":
 		reason = "length"
+	case "thoughtful?": // A reasoning model of Mistral sends lists until its text has begun.
+		const thought = `{"type":"thinking","thinking":[{"type":"text","text":"Hmm."}]}`
+		fmt.Fprintf(w, `data: {"choices":[{"delta":{"content":[%s]}}]}`+"\n\n", thought)
+		fmt.Fprintf(w, `data: {"choices":[{"delta":{"content":[%s,{"type":"text","text":"very "}]}}]}`+"\n\n", thought)
 	case "long?":
 		text = longAnswer
 	case "costly?":
