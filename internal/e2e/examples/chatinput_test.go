@@ -104,6 +104,27 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 			b.hasText("#text", "hi")
 			assert.EqualValues(t, 1, s.posts.Load())
 		},
+		"a double click leaves the focus in the field": func(t *testing.T, s *site, b tab) {
+			const fieldHasFocus = `document.activeElement.id === "text"`
+			sendToFailingModel(s, b)
+			b.until(ready)
+			b.until(fieldHasFocus)
+
+			// After a quick failure, the second click meets an enabled button, which a space would press.
+			x, y := b.pointOn("#send")
+			b.do(chromedp.MouseClickXY(x, y, chromedp.ClickCount(2)))
+			b.until(fieldHasFocus)
+
+			b.run(`document.querySelector("#messages").focus()`)
+			b.doubleClick("#send")
+			s.nextCall()
+			b.until(fieldHasFocus)
+
+			b.run(`document.querySelector("#messages").focus()`)
+			b.doubleClick("#stop")
+			b.endsWith("hi", "Stopped.")
+			b.until(fieldHasFocus)
+		},
 		"an Enter during an answer does not block the next Enter": func(t *testing.T, s *site, b tab) {
 			call := begin(s, b)
 			b.typeOn("more")
@@ -277,6 +298,25 @@ func TestChatPagesReactToTheUser(t *testing.T) {
 			second.focus()
 			second.endsWith("hi", "one two", "more", "three")
 			second.hasText("#text", "a draft")
+		},
+		"a failure is visible after the user has scrolled up": func(t *testing.T, s *site, b tab) {
+			tall := strings.Repeat("a\n", 80)
+			begin(s, b).finish(tall)
+			b.endsWith("hi", "one "+tall)
+			askAndScrollUp := func() modelCall {
+				b.say("more")
+				call := s.nextCall()
+				b.run(`document.querySelector("#log p").scrollIntoView()`)
+				return call
+			}
+
+			askAndScrollUp().finish("")
+			b.hasText("#text", "more")
+			b.isInView("#log p:last-child .note")
+
+			askAndScrollUp().finishWith("half", "")
+			b.hasText("#error", "The answer failed. Please try again.")
+			b.isInView("#error")
 		},
 		"a new message scrolls to its answer": func(t *testing.T, s *site, b tab) {
 			const answerIsVisible = `document.querySelector("#log p:last-child").getBoundingClientRect().bottom <= document.querySelector("#text").getBoundingClientRect().top`

@@ -84,12 +84,19 @@ func (b tab) screenshot() {
 	require.NoError(b.t, os.WriteFile(filepath.Join(b.t.ArtifactDir(), "page.png"), png, 0o644))
 }
 
-func (b tab) doubleClick(selector string) {
+// pointOn returns the coordinates for a click on an element.
+func (b tab) pointOn(selector string) (x, y float64) {
 	b.t.Helper()
 	at, err := chromedp.Run(b.ctx, chromedp.Evaluate[[2]float64](fmt.Sprintf(
 		`(({ x, y }) => [x + 9, y + 9])(document.querySelector(%q).getBoundingClientRect())`, selector)))
 	require.NoError(b.t, err)
-	b.do(chromedp.MouseClickXY(at[0], at[1]), chromedp.MouseClickXY(at[0], at[1], chromedp.ClickCount(2)))
+	return at[0], at[1]
+}
+
+func (b tab) doubleClick(selector string) {
+	b.t.Helper()
+	x, y := b.pointOn(selector)
+	b.do(chromedp.MouseClickXY(x, y), chromedp.MouseClickXY(x, y, chromedp.ClickCount(2)))
 }
 
 // clickAgain sends only the second click of a double click, which can come after a quick failure.
