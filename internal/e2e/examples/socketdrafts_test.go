@@ -13,10 +13,7 @@ import (
 	"github.com/reqlock/reqlock/internal/e2e/chromium"
 )
 
-const (
-	socketFailed  = "The answer failed or is incomplete. Please try again."
-	socketWaiting = "Waiting for the answer…"
-)
+const socketOffline = "Offline. Trying to connect…"
 
 // warnsOnClose waits until the page's reaction to beforeunload is as given.
 func (b tab) warnsOnClose(warns bool) {
@@ -76,13 +73,43 @@ func TestSocketPageKeepsTypedTextAndARefusedQuestion(t *testing.T) {
 	b.hasText("#text", "")
 }
 
+func TestSocketPageTakesTypedTextToANewChat(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	b.enter("a draft")
+
+	second := b.pressEnterOn("#new")
+	s.until(func() bool { // Polling inside the page would fail during the navigation.
+		loaded, _ := chromedp.Run(b.ctx, chromedp.Evaluate[bool](ready+` && location.search !== "?chat=1"`))
+		return loaded
+	})
+	b.until(`document.activeElement.id === "text"`)
+	b.pressEnterAt(second) // The second half of a double press must not send the text.
+	b.hasText("#text", "a draft")
+}
+
+func TestSocketPageScrollsToAFailureWithoutText(t *testing.T) {
+	s := startSocketSite(t)
+	b := s.tab
+	tall := strings.Repeat("a\n", 80)
+	s.begin("hi").finish(tall)
+	b.endsWith("hi", "one "+tall)
+
+	b.say("more")
+	call := s.nextCall()
+	b.run(`document.querySelector(".question").scrollIntoView()`)
+	close(call.words)
+	b.endsWith("hi", "one "+tall, "more", socketFailed)
+	b.isInView(".note:last-child")
+}
+
 func TestSocketPageWarnsBeforeItLosesAQuestion(t *testing.T) {
 	s := startSocketSite(t)
 	b := s.tab
 
 	s.network.Refuse(true)
 	s.network.CutAll()
-	b.hasText("#status", "Connecting…")
+	b.hasText("#status", socketOffline)
 	b.warnsOnClose(false)
 	b.say("offline")
 	b.warnsOnClose(true)
@@ -297,7 +324,7 @@ func TestSocketPageWaitsForTheHistoryBeforeItSendsAFailedQuestion(t *testing.T) 
 	b.hasText("#text", "")
 }
 
-func TestSocketPageKeepsAFailedQuestionWhileTheHistoryIsUnavailable(t *testing.T) {
+func TestSocketPageKeepsAFailedQuestionWhileItIsOffline(t *testing.T) {
 	s := startSocketSite(t)
 	b := s.tab
 	b.say("hi")
@@ -306,9 +333,9 @@ func TestSocketPageKeepsAFailedQuestionWhileTheHistoryIsUnavailable(t *testing.T
 
 	s.network.Refuse(true)
 	s.network.CutAll()
-	b.hasText("#status", "Connecting…")
+	b.hasText("#status", socketOffline)
 	b.doubleClick("#send")
-	b.endsWith("hi", socketFailed, "Your message was not sent, because the history was unavailable.")
+	b.endsWith("hi", socketFailed, "Your message was not sent, because the page was offline.")
 
 	s.network.Refuse(false)
 	b.hasText("#status", "")

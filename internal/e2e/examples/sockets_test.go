@@ -22,7 +22,11 @@ import (
 
 // These tests cover the page of examples/sockets, and the commands of its guide. Package sockets tests its server.
 
-const socketsGuide = "guides/sockets.md"
+const (
+	socketsGuide  = "guides/sockets.md"
+	socketFailed  = "The answer failed or is incomplete. Please try again."
+	socketWaiting = "Waiting for the answer…"
+)
 
 type socketReply struct{ Kind, Text string }
 
@@ -181,7 +185,8 @@ func TestSocketPageDoesNotRepeatAQuickFailure(t *testing.T) {
 	b.hasText("#text", "hi")
 
 	s.nextFailure.Store(&serverError)
-	second := b.pressEnterOn("#send")
+	b.do(chromedp.Focus(chromedp.CSS("#send")))
+	second := b.pressEnterLater()
 	s.nextCall()
 	b.endsWith("hi", socketFailed)
 	b.pressEnterAt(second)
@@ -191,6 +196,62 @@ func TestSocketPageDoesNotRepeatAQuickFailure(t *testing.T) {
 	b.doubleClick("#send")
 	s.nextCall().finish("one")
 	b.shows("hi", "one")
+}
+
+// resendTogether clicks Send in each window. No question reaches a pod until all windows have sent theirs.
+func resendTogether(question string, windows ...tab) {
+	for _, b := range windows {
+		b.hasText("#text", question)
+		b.until(ready)
+		b.run(`{
+			const { send } = WebSocket.prototype;
+			const { promise, resolve } = Promise.withResolvers();
+			WebSocket.prototype.send = function (data) { promise.then(() => send.call(this, data)) };
+			window.releaseSocket = resolve;
+		}`)
+		b.doubleClick("#send")
+		b.hasText("#status", socketWaiting)
+	}
+	for _, b := range windows {
+		b.run(`releaseSocket()`)
+	}
+}
+
+func TestSocketPagePaysOnceWhenTwoWindowsResend(t *testing.T) {
+	s := startSocketSite(t)
+	first := s.tab
+	first.say("hi")
+	close(s.nextCall().words)
+	first.endsWith("hi", socketFailed)
+	second := s.open("1")
+
+	resendTogether("hi", first, second)
+	close(s.nextCall().words)
+
+	resendTogether("hi", first, second)
+	s.nextCall().finish("one")
+	first.endsWith("hi", "one")
+	second.endsWith("hi", "one")
+}
+
+func TestSocketPagePaysOnceAfterTheBudgetHasRefusedOneWindow(t *testing.T) {
+	s := startSocketSite(t)
+	first := s.tab
+	first.say("hi")
+	s.nextCall().finishWith(expensive, "length")
+	first.endsWith("hi", expensive, socketFailed)
+
+	for range 2 {
+		resendTogether("hi", first)
+		first.endsWith("hi", expensive, socketFailed, "hi", "Your budget is too low for this message.")
+	}
+	require.NoError(t, s.redis.Client().Del(t.Context(), s.redis.Keys("reqlock:*quota*")...).Err()) // as on the next day
+
+	second := s.open("1")
+	resendTogether("hi", first, second)
+	s.nextCall().finish("one")
+	first.endsWith("hi", expensive, socketFailed, "hi", "one")
+	second.endsWith("hi", expensive, socketFailed, "hi", "one")
 }
 
 func TestSocketPageAcceptsAnEnterThatFollowsOneDuringAnAnswer(t *testing.T) {
@@ -231,7 +292,7 @@ func TestSocketPageIgnoresTheEnterOfAnInputMethod(t *testing.T) {
 	b.pressEnterWithoutSending()
 	b.typeOn("は")
 
-	b.do(chromedp.KeyEvent("\r"))
+	b.pressEnterLater()
 	s.nextCall().finish("one")
 	b.shows("今日は", "one")
 }
