@@ -1,6 +1,6 @@
 // These tests measure rates and latencies, so other tests must not take the CPU.
 
-//go:build full && !crowded
+//go:build full && !crowded && !premerge
 
 package httplock_test
 

@@ -4,17 +4,21 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
+	"regexp"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/redis/go-redis/v9"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit/bubble"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
 	"github.com/reqlock/reqlock/middleware"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/redislock"
@@ -268,4 +272,48 @@ func TestRemoteFollowerGets503WhenItsLockerCloses(t *testing.T) {
 	c.write("whole")
 	c.end()
 	assert.Equal(t, "whole", leader.whole())
+}
+
+// Such a follower would skip the compressed blocks, and serve an answer with a gap.
+func TestFollowerThatCannotReadBlocksIsRefused(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := bubble.NewStore(t, bubble.Single)
+		leading := serve(t, setup{locker: sitetest.OpenLinkedLocks(t, store.NewLink())})
+
+		link := store.NewLink()
+		options := link.Options()
+		options.Dialer = func(ctx context.Context, network, addr string) (net.Conn, error) {
+			conn, err := link.Dial(ctx, network, addr)
+			return withoutBlocks{conn}, err
+		}
+		client := redis.NewClient(options)
+		defer client.Close()
+		locks, err := redislock.New(client)
+		require.NoError(t, err)
+		defer locks.Close()
+		following := serve(t, setup{locker: locks})
+
+		leader, c := leading.lead(leading.get("leader"))
+		follower := following.send(following.get("follower"))
+		synctest.Wait()
+		assert.Equal(t, 1, leading.sharer.Viewers())
+
+		c.write("a")
+		c.end()
+		assert.Equal(t, "a", leader.whole())
+
+		own := following.next()
+		own.write("b")
+		own.end()
+		assert.Equal(t, "b", follower.whole())
+	})
+}
+
+var followerName = regexp.MustCompile(`([A-Z2-7]{26})-z`)
+
+// withoutBlocks changes the suffix with which a follower announces that it reads blocks.
+type withoutBlocks struct{ net.Conn }
+
+func (c withoutBlocks) Write(p []byte) (int, error) {
+	return c.Conn.Write(followerName.ReplaceAll(p, []byte("$1-y")))
 }

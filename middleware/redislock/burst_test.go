@@ -1,6 +1,6 @@
 // One process must answer the requests in four seconds, so other tests must not take the CPU.
 
-//go:build full && !crowded
+//go:build full && !crowded && !premerge
 
 package redislock_test
 

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os/exec"
 	"regexp"
 	"sync"
 	"sync/atomic"
@@ -449,4 +450,10 @@ func TestClusterLockerUsesTheNewClientOption(t *testing.T) {
 	before := commands.Load()
 	release(t, acquire(t, l, "warm", lock.Options{}))
 	require.GreaterOrEqual(t, commands.Load()-before, int64(2))
+}
+
+// suspendProcess stops this process for d, as a CPU limit does. The test must be isolated.
+func suspendProcess(t *testing.T, d time.Duration) {
+	script := fmt.Sprintf("kill -STOP $PPID; sleep %g; kill -CONT $PPID", d.Seconds())
+	assert.NoError(t, exec.Command("sh", "-c", script).Run())
 }

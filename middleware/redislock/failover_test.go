@@ -447,3 +447,6 @@ func TestClosedFailoverClientIsNamedInTheError(t *testing.T) {
 	require.ErrorIs(t, err, lock.ErrUnavailable)
 	require.ErrorContains(t, err, "failover client must stay open")
 }
+
+// pause sleeps for d.
+func pause(d time.Duration) { <-time.After(d) }

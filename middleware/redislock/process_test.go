@@ -1,4 +1,4 @@
-//go:build full
+//go:build full && !premerge
 
 package redislock_test
 
@@ -147,12 +147,6 @@ func TestHolderSuspendedWithinItsTTLKeepsTheLease(t *testing.T) {
 	(<-responded).assertServed(t)
 }
 
-// suspendProcess stops this process for d, as a CPU limit does. The test must be isolated.
-func suspendProcess(t *testing.T, d time.Duration) {
-	script := fmt.Sprintf("kill -STOP $PPID; sleep %g; kill -CONT $PPID", d.Seconds())
-	assert.NoError(t, exec.Command("sh", "-c", script).Run())
-}
-
 // The attempt of the first call consists of two waits, so it gains more from the lag than one wait does.
 func TestShortWaitOfAThrottledProcessIsUnavailableNotBusy(t *testing.T) {
 	t.Parallel()
@@ -219,6 +213,3 @@ func TestOutageIsNotOverloadAfterALastReplyAndAPause(t *testing.T) {
 	require.NotErrorIs(t, err, lag.ErrOverloaded, "overload would not select the fallback")
 	b.proxy.BlackHole(false)
 }
-
-// pause sleeps for d.
-func pause(d time.Duration) { <-time.After(d) }

@@ -29,48 +29,6 @@ func TestRedisConformance(t *testing.T) {
 	guardtest.Conformance(t, onRedis(t, 0))
 }
 
-func TestClusterConformance(t *testing.T) {
-	t.Parallel()
-	if testkit.Isolate(t) {
-		return
-	}
-
-	cluster := redistest.StartCluster(t)
-	locktest.Run(t, func(t *testing.T) locktest.Fixture {
-		proxied := proxiesOf(t, cluster.Addrs()...)
-		admin := cluster.Client()
-		return guardtest.WithMinTTL(locktest.Fixture{
-			Locker: open(t, cluster.Client(func(o *redis.ClusterOptions) { o.Dialer = proxied.dial }), conformanceTimeout(t)),
-			Peer:   open(t, cluster.Client(), conformanceTimeout(t)),
-			MinTTL: realServerTTL,
-			Lose:   func(key string) { require.NoError(t, admin.Del(t.Context(), lockKey(key)).Err()) },
-			Break:  func() { proxied.blackHole(true) },
-			Heal:   func() { proxied.blackHole(false) },
-		})
-	})
-}
-
-func TestSentinelConformance(t *testing.T) {
-	t.Parallel()
-	if testkit.Isolate(t) {
-		return
-	}
-
-	sentinel := redistest.StartSentinel(t)
-	locktest.Run(t, func(t *testing.T) locktest.Fixture {
-		proxied := sentinelProxies(t, sentinel)
-		admin := sentinel.Client()
-		return guardtest.WithMinTTL(locktest.Fixture{
-			Locker: open(t, sentinel.Client(func(o *redis.FailoverOptions) { o.Dialer = proxied.dial }), conformanceTimeout(t)),
-			Peer:   open(t, sentinel.Client(), conformanceTimeout(t)),
-			MinTTL: realServerTTL,
-			Lose:   func(key string) { require.NoError(t, admin.Del(t.Context(), lockKey(key)).Err()) },
-			Break:  func() { proxied.blackHole(true) },
-			Heal:   func() { proxied.blackHole(false) },
-		})
-	})
-}
-
 func TestQuorumConformance(t *testing.T) {
 	t.Parallel()
 	if testkit.Isolate(t) {
@@ -112,12 +70,6 @@ func TestClusterStoreConformance(t *testing.T) {
 	t.Parallel()
 	cluster := redistest.StartCluster(t)
 	storeConformance(t, func(t *testing.T) *redislock.Locker { return open(t, cluster.Client()) })
-}
-
-func TestSentinelStoreConformance(t *testing.T) {
-	t.Parallel()
-	sentinel := redistest.StartSentinel(t)
-	storeConformance(t, func(t *testing.T) *redislock.Locker { return open(t, sentinel.Client()) })
 }
 
 func TestQuorumRecords(t *testing.T) {

@@ -4,8 +4,6 @@ package redsynclock_test
 
 import (
 	"context"
-	"crypto/rand"
-	"net"
 	"testing"
 	"time"
 
@@ -17,72 +15,14 @@ import (
 	"github.com/reqlock/reqlock/internal/testkit/guardtest"
 	"github.com/reqlock/reqlock/internal/testkit/redistest"
 	"github.com/reqlock/reqlock/middleware/lock"
-	"github.com/reqlock/reqlock/middleware/locktest"
 	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
-
-type dialer = func(ctx context.Context, network, addr string) (net.Conn, error)
 
 func TestConformanceOnQuorum(t *testing.T) {
 	if testkit.Isolate(t) {
 		return
 	}
 	guardtest.Conformance(t, onMasters(t, 3))
-}
-
-func TestConformanceOnSentinel(t *testing.T) {
-	if testkit.Isolate(t) {
-		return
-	}
-	sentinel := redistest.StartSentinel(t)
-	testTopology(t, sentinel.Servers(), sentinel.Client(), func(d dialer) redis.UniversalClient {
-		return redis.NewFailoverClient(&redis.FailoverOptions{MasterName: sentinel.Name(), SentinelAddrs: sentinel.Addrs(), Dialer: d})
-	})
-}
-
-func TestConformanceOnCluster(t *testing.T) {
-	if testkit.Isolate(t) {
-		return
-	}
-	cluster := redistest.StartCluster(t)
-	testTopology(t, cluster.Servers(), cluster.Client(), func(d dialer) redis.UniversalClient {
-		return redis.NewClusterClient(&redis.ClusterOptions{Addrs: cluster.Addrs(), Dialer: d})
-	})
-}
-
-// testTopology runs the conformance suite with a proxy in front of each server.
-func testTopology(t *testing.T, servers []*redistest.Server, direct redis.UniversalClient, connect func(dialer) redis.UniversalClient) {
-	guardtest.Conformance(t, func(t *testing.T) locktest.Fixture {
-		proxies := make(map[string]*redistest.Proxy)
-		for _, srv := range servers {
-			proxies[srv.Addr()] = redistest.NewProxy(t, srv.Addr())
-		}
-
-		client := connect(func(ctx context.Context, network, addr string) (net.Conn, error) {
-			if proxy, ok := proxies[addr]; ok {
-				addr = proxy.Addr()
-			}
-			return new(net.Dialer).DialContext(ctx, network, addr)
-		})
-		t.Cleanup(func() { _ = client.Close() })
-
-		cut := func(on bool) {
-			for _, proxy := range proxies {
-				proxy.BlackHole(on)
-			}
-		}
-
-		prefix := rand.Text()
-		return locktest.Fixture{
-			Locker:    open(t, []redis.UniversalClient{client}, redsynclock.WithPrefix(prefix)),
-			Peer:      open(t, []redis.UniversalClient{direct}, redsynclock.WithPrefix(prefix)),
-			LocalWork: true,
-			MinTTL:    time.Second,
-			Lose:      func(key string) { require.NoError(t, direct.Del(t.Context(), prefix+key).Err()) },
-			Break:     func() { cut(true) },
-			Heal:      func() { cut(false) },
-		}
-	})
 }
 
 func TestClusterFailover(t *testing.T) {

@@ -24,6 +24,8 @@ import (
 	"github.com/reqlock/reqlock/middleware/once"
 	"github.com/reqlock/reqlock/middleware/preset"
 	"github.com/reqlock/reqlock/middleware/quota"
+	"github.com/reqlock/reqlock/middleware/redislock"
+	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
 // These tests run Redis with the server settings of docs/operation/redis.md.
@@ -236,4 +238,18 @@ func (p *countingPod) assertNothingRanTwice() {
 		}
 	}
 	assert.Empty(p.t, repeated, "%d of %d ran twice on %s", len(repeated), len(p.runs), p.name)
+}
+
+// redisLockers returns one redislock and n redsynclocks by name. Each has its own client.
+func redisLockers(t *testing.T, n int, connect func() redis.UniversalClient) map[string]lock.Locker {
+	queued, err := redislock.New(connect(), redislock.WithRestartGrace(0)) // the servers have just started
+	closeAfterTest(t, queued, err)
+	lockers := map[string]lock.Locker{"redislock": queued}
+
+	for i := range n {
+		plain, err := redsynclock.New(connect())
+		closeAfterTest(t, plain, err)
+		lockers[fmt.Sprint("redsynclock", i)] = plain
+	}
+	return lockers
 }

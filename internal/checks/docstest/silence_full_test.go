@@ -1,4 +1,4 @@
-//go:build full
+//go:build full && !premerge
 
 package docstest_test
 
@@ -28,8 +28,6 @@ import (
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/pglock"
 	"github.com/reqlock/reqlock/middleware/preset"
-	"github.com/reqlock/reqlock/middleware/redislock"
-	"github.com/reqlock/reqlock/middleware/redsynclock"
 )
 
 // These tests use the client options of docs/operation/redis.md and docs/operation/postgres.md.
@@ -109,20 +107,6 @@ func sampleOptions(t *testing.T) (*redis.Options, *redis.ClusterOptions) {
 		require.NoError(t, client.Close())
 	}
 	return sentinel.Options(), cluster.Options()
-}
-
-// redisLockers returns one redislock and n redsynclocks by name. Each has its own client.
-func redisLockers(t *testing.T, n int, connect func() redis.UniversalClient) map[string]lock.Locker {
-	queued, err := redislock.New(connect(), redislock.WithRestartGrace(0)) // the servers have just started
-	closeAfterTest(t, queued, err)
-	lockers := map[string]lock.Locker{"redislock": queued}
-
-	for i := range n {
-		plain, err := redsynclock.New(connect())
-		closeAfterTest(t, plain, err)
-		lockers[fmt.Sprint("redsynclock", i)] = plain
-	}
-	return lockers
 }
 
 // awaitReplicas writes key, and waits until n replicas have that write and all earlier ones.

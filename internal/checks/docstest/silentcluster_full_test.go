@@ -1,6 +1,6 @@
 // Seven pods and six servers must complete a failover before a lease expires, so other tests must not take the CPU.
 
-//go:build full && !crowded
+//go:build full && !crowded && !premerge
 
 package docstest_test
 

@@ -1,6 +1,6 @@
 // Four pods each repeat up to 1,024 releases. With the race detector or other tests, that saturates the CPU.
 
-//go:build full && !race && !crowded
+//go:build full && !race && !crowded && !premerge
 
 package redislockers_test
 

@@ -1,3 +1,5 @@
+//go:build !premerge
+
 package chatserver
 
 import (

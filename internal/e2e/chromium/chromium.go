@@ -79,7 +79,7 @@ func borrow(t *testing.T) context.Context {
 	return c.ctx
 }
 
-// program returns the path of Chromium or Google Chrome. scripts/test looks for the same names.
+// program returns the path of Chromium or Google Chrome. scripts/lib/install.sh looks for the same names.
 func program(t *testing.T) string {
 	t.Helper()
 	for _, name := range []string{"chromium", "google-chrome", "/Applications/Google Chrome.app/Contents/MacOS/Google Chrome"} {

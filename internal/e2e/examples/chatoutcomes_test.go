@@ -1,3 +1,5 @@
+//go:build !premerge
+
 package examples_test
 
 import (
@@ -13,12 +15,6 @@ import (
 	"github.com/stretchr/testify/assert"
 
 	"github.com/reqlock/reqlock/internal/e2e/chromium"
-)
-
-const (
-	stopUnconfirmed = "The server has not confirmed the Stop, so the answer may continue."
-	budgetTooLow    = "Your budget is too low for this message. It is renewed each month."
-	overBudget      = "Your budget was too low. The model does not receive this message."
 )
 
 // stopDuringOutage clicks Stop while the client retries, and lets three seconds pass. The tab needs the fake clock.

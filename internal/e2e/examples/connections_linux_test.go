@@ -1,3 +1,5 @@
+//go:build !premerge
+
 package examples_test
 
 // These tests need Linux, because macOS ignores SSL_CERT_FILE.

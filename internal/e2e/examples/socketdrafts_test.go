@@ -1,3 +1,5 @@
+//go:build !premerge
+
 package examples_test
 
 import (
@@ -420,4 +422,23 @@ func TestSocketPageWaitsForARunningAnswerAndForTheHistory(t *testing.T) {
 	s.link.Refuse(false)
 	second.endsWith("hi", "one two")
 	second.hasText("#status", "")
+}
+
+func TestSocketPageAsksAgainAfterTheHistoryHasLostAnAttempt(t *testing.T) {
+	s := startSocketSite(t)
+	s.tab.say("hi")
+	close(s.nextCall().words)
+	s.tab.endsWith("hi", socketFailed)
+	name := s.redis.Keys("turns:*")[0]
+	older := s.redis.Client().Get(t.Context(), name).Val()
+
+	resendTogether("hi", s.tab)
+	close(s.nextCall().words)
+	s.tab.endsWith("hi", socketFailed)
+	s.tab.until(`Object.values(sessionStorage).some((saved) => saved.endsWith('~1"]'))`) // The page has seen that attempt in the history.
+	require.NoError(t, s.redis.Client().Set(t.Context(), name, older, 0).Err())
+
+	resendTogether("hi", s.tab)
+	s.nextCall().finish("one")
+	s.tab.endsWith("hi", "one")
 }

@@ -118,3 +118,9 @@ func (b tab) endsWith(texts ...string) {
 	b.until(ready)
 	b.shows(texts...)
 }
+
+// tallQuestion gives the field its greatest height.
+const tallQuestion = "1\n2\n3\n4\n5\n6\n7\n8"
+
+// lowWindow has the size of a phone on its side.
+var lowWindow = chromedp.EmulateViewport(750, 300)

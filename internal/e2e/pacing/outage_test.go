@@ -1,7 +1,7 @@
 // The race detector makes miniredis several times slower, and these tests then take ten minutes.
 // The tests of package pace cover an outage with the race detector.
 
-//go:build full && !race
+//go:build full && !race && !premerge
 
 package pacing
 

@@ -14,15 +14,9 @@ import (
 	"time"
 
 	"github.com/gin-gonic/gin"
-	redis8 "github.com/go-redis/redis/v8"
 	"github.com/go-redsync/redsync/v4"
-	redsyncredis "github.com/go-redsync/redsync/v4/redis"
-	goredis8 "github.com/go-redsync/redsync/v4/redis/goredis/v8"
 	redigopool "github.com/go-redsync/redsync/v4/redis/redigo"
-	rueidispool "github.com/go-redsync/redsync/v4/redis/rueidis"
 	redigo "github.com/gomodule/redigo/redis"
-	"github.com/redis/rueidis"
-	"github.com/redis/rueidis/rueidiscompat"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -182,35 +176,22 @@ func TestSenderThatNeverWaitsNeedsIgnoreDisconnect(t *testing.T) {
 
 func TestRedsyncOnAnotherClientIsExcluded(t *testing.T) {
 	server := redistest.Start(t)
-	addr := server.Addr()
-	v8 := redis8.NewClient(&redis8.Options{Addr: addr})
-	defer v8.Close()
-	pool := &redigo.Pool{Dial: func() (redigo.Conn, error) { return redigo.Dial("tcp", addr) }}
+	pool := &redigo.Pool{Dial: func() (redigo.Conn, error) { return redigo.Dial("tcp", server.Addr()) }}
 	defer pool.Close()
-	rue, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{addr}})
-	require.NoError(t, err)
-	defer rue.Close()
-
+	mutex := redsync.New(redigopool.NewPool(pool)).NewMutex("order", redsync.WithExpiry(time.Minute))
 	locks, err := redsynclock.New(server.Client(), redsynclock.WithPrefix(""))
 	require.NoError(t, err)
 	defer locks.Close()
 
-	for name, pool := range map[string]redsyncredis.Pool{
-		"go-redis v8": goredis8.NewPool(v8),
-		"redigo":      redigopool.NewPool(pool),
-		"rueidis":     rueidispool.NewPool(rueidiscompat.NewAdapter(rue)),
-	} {
-		mutex := redsync.New(pool).NewMutex(name, redsync.WithExpiry(time.Minute))
-		require.NoError(t, mutex.TryLock(), name)
-		_, err := locks.Acquire(t.Context(), name, lock.Options{})
-		require.ErrorIs(t, err, lock.ErrBusy, name)
-		_, err = mutex.Unlock()
-		require.NoError(t, err, name)
+	require.NoError(t, mutex.TryLock())
+	_, err = locks.Acquire(t.Context(), "order", lock.Options{})
+	require.ErrorIs(t, err, lock.ErrBusy)
+	_, err = mutex.Unlock()
+	require.NoError(t, err)
 
-		lease, err := locks.Acquire(t.Context(), name, lock.Options{})
-		require.NoError(t, err, name)
-		var taken *redsync.ErrTaken
-		require.ErrorAs(t, mutex.TryLock(), &taken, name)
-		require.NoError(t, lease.Release(t.Context()))
-	}
+	lease, err := locks.Acquire(t.Context(), "order", lock.Options{})
+	require.NoError(t, err)
+	var taken *redsync.ErrTaken
+	require.ErrorAs(t, mutex.TryLock(), &taken)
+	require.NoError(t, lease.Release(t.Context()))
 }

@@ -1,10 +1,11 @@
+//go:build !premerge
+
 package main
 
 import (
 	"context"
 	"fmt"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"os/exec"
 	"strings"
@@ -14,7 +15,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/assert"
-	"github.com/stretchr/testify/require"
 
 	"github.com/reqlock/reqlock/internal/testkit"
 	"github.com/reqlock/reqlock/internal/testkit/proctest"
@@ -46,14 +46,6 @@ func TestBystandersGetOnlyTheirOwnResponses(t *testing.T) {
 			})
 		}
 	}
-}
-
-func awaitListener(t *testing.T, addr string) {
-	t.Helper()
-	require.Eventually(t, func() bool {
-		conn, err := net.Dial("tcp", addr)
-		return err == nil && conn.Close() == nil
-	}, time.Minute, 10*time.Millisecond)
 }
 
 // A load has rounds of one request to a route, and one request of a bystander.

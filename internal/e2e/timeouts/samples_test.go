@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"sync"
 	"sync/atomic"
@@ -142,4 +143,12 @@ func TestServiceSampleChargesOnceDespiteATimeout(t *testing.T) {
 		clicks.Wait()
 		assert.EqualValues(t, 1, s.calls.Load())
 	})
+}
+
+func awaitListener(t *testing.T, addr string) {
+	t.Helper()
+	require.Eventually(t, func() bool {
+		conn, err := net.Dial("tcp", addr)
+		return err == nil && conn.Close() == nil
+	}, time.Minute, 10*time.Millisecond)
 }

@@ -1,6 +1,6 @@
 // The race detector makes exploring ten times slower, and the model has only one
-// goroutine. The full tier therefore runs these tests without it.
-//go:build full && !race
+// goroutine. These tests therefore run without it.
+//go:build full && !race && !premerge
 
 package handoffmodel_test
 
