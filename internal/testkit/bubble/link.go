@@ -25,6 +25,8 @@ type route struct {
 	addr   *net.TCPAddr // only a name, because no socket is opened
 	accept func(net.Conn)
 
+	accepting sync.WaitGroup // the running calls of accept
+
 	mu                       sync.Mutex
 	clients                  map[*conn]bool // the client's end of each connection
 	requestDelay, replyDelay time.Duration
@@ -43,6 +45,9 @@ func newLink(t *testing.T, accepts ...func(net.Conn)) *Link {
 	}
 	t.Cleanup(func() {
 		l.Refuse()
+		for _, r := range l.routes {
+			r.accepting.Wait() // miniredis must not get a connection while it closes.
+		}
 		l.Cut()
 	})
 	return l
@@ -211,8 +216,10 @@ func (r *route) dial(ctx context.Context) (net.Conn, error) {
 	client := &conn{route: r, changed: make(chan struct{}, 1), sendDelay: &r.requestDelay, held: r.holdReplies}
 	client.peer = &conn{route: r, changed: make(chan struct{}, 1), sendDelay: &r.replyDelay, peer: client}
 	r.clients[client] = true
+	r.accepting.Add(1)
 	r.mu.Unlock()
 
 	r.accept(client.peer)
+	r.accepting.Done()
 	return client, nil
 }
