@@ -23,6 +23,7 @@ compile() {
     for example in "${example_modules[@]}"; do
       go -C "$example" list -e -export ./... >/dev/null
     done
+    go -C "$module" tool -n chaos >/dev/null || true # go tool has its own build flags.
   fi
   go -C "$module" list -e -export ./... >/dev/null
   go -C "$module" list -e -export -test "$@" ./... >/dev/null
