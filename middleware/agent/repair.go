@@ -1,0 +1,68 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/middleware/agent/internal/chatlog"
+)
+
+// maxRestAge is the time for which a process without OnRest leaves a backlog to the processes that have the hook.
+const maxRestAge = time.Hour
+
+// repair makes a chat's summary agree with its lines, because 0.30.0 stored no summary. It also finishes
+// a chat that each process would otherwise claim for ever.
+func (a *Agent) repair(ctx context.Context, ref Ref) error {
+	tail, err := a.read(ctx, ref, 0)
+	if err != nil {
+		return err
+	}
+	var last chatlog.Line
+	if n := len(tail.Lines); n > 0 {
+		last = tail.Lines[n-1]
+	}
+
+	s := newState(ref)
+	unreadable := s.read(tail.Lines...)
+	w := s.summarize(tail.Length, last)
+	if unreadable != nil {
+		a.logger().Error("reqlock: a chat is unreadable, and does not continue", "user", ref.User, "chat", ref.ID, "err", unreadable)
+		w.Status = string(Idle)
+		w.Working = false
+	}
+
+	hookRemoved := a.config.OnRest == nil && time.Since(last.Time) > maxRestAge
+	if tail.Backlog.From > 0 && (hookRemoved || unreadable != nil) {
+		err = a.advanceBacklog(ref, chatlog.Backlog{From: tail.Length + 1}, w.Working)
+	}
+	return errors.Join(err, a.write(ctx, ref, w))
+}
+
+// listOldChats adds the chats of 0.30.0 to their users' lists. It repeats that, because in a rolling
+// upgrade the last old process exits some minutes after the last new one has started.
+func (a *Agent) listOldChats(ctx context.Context) {
+	store, ok := a.store.(chatlog.Upgrader)
+	if !ok {
+		return
+	}
+
+	for _, pause := range []time.Duration{0, time.Minute, 4 * time.Minute, 10 * time.Minute} {
+		if !base.Sleep(ctx, pause) {
+			return
+		}
+		for chat, err := range store.Outdated(ctx, a.config.Name) {
+			if err == nil {
+				err = a.repair(ctx, Ref{User: chat.User, ID: chat.ID})
+			}
+			if err == nil || isRoutine(err) {
+				continue
+			}
+			if ctx.Err() == nil {
+				a.logger().Warn("reqlock: cannot list the chats of 0.30.0", "err", err)
+			}
+			break
+		}
+	}
+}

@@ -1,0 +1,122 @@
+package agent
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/reqlock/reqlock/internal/base"
+	"github.com/reqlock/reqlock/keyfuncs"
+	"github.com/reqlock/reqlock/middleware/agent/internal/chatlog"
+	"github.com/reqlock/reqlock/middleware/lock"
+)
+
+// A Rest reports that a chat has become idle, or awaits a decision; see [Config.OnRest].
+type Rest struct {
+	Ref Ref
+
+	// Chat is the state at that moment. The chat can have changed since.
+	Chat *Chat
+
+	// NewTurns are the turns of Chat that no earlier Rest had. There can be several answers, because a
+	// chat does not rest while messages are queued. After a Decision, there can be none.
+	NewTurns []Turn
+
+	// IdempotencyKey names this version of this chat. It has 32 hexadecimal digits, and is the same in each repetition.
+	IdempotencyKey string
+}
+
+const (
+	restTimeout     = time.Minute
+	maxRestAttempts = 20 // about a quarter of an hour
+)
+
+// reportRests passes a chat's backlog to the hook. It has its own lock, so it delays no run.
+func (a *Agent) reportRests(ctx context.Context, ref Ref) {
+	tail, err := a.read(ctx, ref, endOfLog)
+	if err == nil && tail.Backlog.From > 0 {
+		// The wait covers a holder that has just emptied the backlog, and has not seen this rest.
+		key := keyfuncs.Key(a.config.Name+"-rests", ref.User, ref.ID)
+		err = lock.Do(context.Background(), a.locks, key, lock.Options{Wait: time.Second}, func(lease context.Context) error {
+			for lease.Err() == nil && ctx.Err() == nil {
+				if done, err := a.reportNextRest(lease, ref); done || err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	if err != nil && ctx.Err() == nil && !isRoutine(err) {
+		a.warn(ref, "cannot call OnRest", "err", err)
+	}
+}
+
+// reportNextRest makes one attempt at the first rest of the backlog, and reports whether no further rest can remain.
+func (a *Agent) reportNextRest(lease context.Context, ref Ref) (done bool, err error) {
+	tail, err := a.read(lease, ref, 0)
+	if err != nil || tail.Backlog.From == 0 {
+		return true, err
+	}
+
+	s := newState(ref)
+	oldTurns, found, err := s.readUntilRest(tail.Lines, tail.Backlog.From)
+	if errors.Is(err, errUnreadable) { // continueChat reports that.
+		return true, nil
+	}
+
+	attempts := tail.Backlog.Attempts
+	switch {
+	case found && attempts >= maxRestAttempts:
+		a.logger().Error("reqlock: OnRest has failed too often, and is not called again for this rest", "user", ref.User, "chat", ref.ID, "version", s.version)
+	case found:
+		// The attempt is counted first, so that a hook which crashes its process also comes to an end.
+		if err := a.advanceBacklog(ref, chatlog.Backlog{From: s.version, Attempts: attempts + 1}, false); err != nil {
+			return true, err
+		}
+		if err := a.callOnRest(s, oldTurns); err != nil {
+			a.warn(ref, "OnRest has failed", "attempt", attempts+1, "err", err)
+			base.SleepOrWake(lease, min(time.Second<<attempts, time.Minute), a.draining.Done())
+			return false, nil
+		}
+	}
+	return s.version == tail.Length, a.advanceBacklog(ref, chatlog.Backlog{From: s.version + 1}, s.status() == Working)
+}
+
+// readUntilRest applies lines until a rest begins at the version from or later. oldTurns is the
+// number of turns at the previous rest.
+func (s *state) readUntilRest(lines []chatlog.Line, from int) (oldTurns int, found bool, err error) {
+	for _, line := range lines {
+		if err := s.read(line); err != nil {
+			return 0, false, err
+		}
+		if !s.beginsRest {
+			continue
+		}
+		if s.version >= from {
+			return oldTurns, true, nil
+		}
+		oldTurns = len(s.turns)
+	}
+	return 0, false, nil
+}
+
+func (a *Agent) callOnRest(s *state, oldTurns int) error {
+	// After lost writes, another message can reach the same version.
+	name := fmt.Appendf(nil, "%q %q %q %q %d", a.config.Name, s.ref.User, s.ref.ID, s.message.ID, s.version)
+	chat := s.export()
+	rest := Rest{Ref: s.ref, Chat: chat, NewTurns: chat.Turns[oldTurns:], IdempotencyKey: fmt.Sprintf("%.16x", sha256.Sum256(name))}
+
+	ctx, cancel := context.WithTimeout(context.Background(), restTimeout)
+	defer cancel()
+	_, err := supervise(ctx, func() (struct{}, error) { return struct{}{}, a.config.OnRest(ctx, rest) })
+	return err
+}
+
+// advanceBacklog needs no context, because it must also record a success during a shutdown.
+func (a *Agent) advanceBacklog(ref Ref, b chatlog.Backlog, working bool) error {
+	ctx, cancel := context.WithTimeout(context.Background(), storeTimeout)
+	defer cancel()
+	return storeError(a.store.Advance(ctx, a.key(ref), b, working))
+}
