@@ -6,18 +6,15 @@ import (
 	"net"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 )
 
-// A link connects one pod to Redis. Unlike redistest.Proxy, it can hold single commands.
+// A link connects one pod to its log. Unlike redistest.Proxy, it can hold single commands.
 type link struct {
-	t          testing.TB
-	addr       string
-	roundTrips atomic.Int64
-	replyBytes atomic.Int64
+	t    testing.TB
+	addr string
 
 	mu    sync.Mutex
 	holds []commandHold
@@ -28,7 +25,7 @@ type commandHold struct {
 	texts []string
 }
 
-func startLink(t testing.TB, redisAddr string) *link {
+func startLink(t testing.TB, serverAddr string) *link {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = listener.Close() })
@@ -40,15 +37,15 @@ func startLink(t testing.TB, redisAddr string) *link {
 			if err != nil {
 				return
 			}
-			go l.serve(pod, redisAddr)
+			go l.serve(pod, serverAddr)
 		}
 	}()
 	return l
 }
 
-func (l *link) serve(pod net.Conn, redisAddr string) {
+func (l *link) serve(pod net.Conn, serverAddr string) {
 	defer pod.Close()
-	server, err := net.Dial("tcp", redisAddr)
+	server, err := net.Dial("tcp", serverAddr)
 	if err != nil {
 		return
 	}
@@ -56,7 +53,7 @@ func (l *link) serve(pod net.Conn, redisAddr string) {
 
 	go func() {
 		defer pod.Close()
-		_, _ = io.Copy(tap{pod, func(reply []byte) { l.replyBytes.Add(int64(len(reply))) }}, server)
+		_, _ = io.Copy(pod, server)
 	}()
 	_, _ = io.Copy(tap{server, l.admit}, pod)
 }
@@ -71,7 +68,6 @@ func (l *link) hold(texts ...string) *hold {
 }
 
 func (l *link) admit(commands []byte) {
-	l.roundTrips.Add(1)
 	l.mu.Lock()
 	holds := l.holds
 	l.mu.Unlock()
