@@ -5,14 +5,11 @@ import (
 	"embed"
 	"fmt"
 	"io/fs"
-	"slices"
 
-	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
-)
 
-// migrationLock is the ID of the advisory lock that serializes Migrate: "reqlock" in ASCII.
-const migrationLock int64 = 0x7265716c6f636b
+	"github.com/reqlock/reqlock/internal/stores/pgdb"
+)
 
 // checkTablesSQL fails unless all migrations have been applied. %[1]s is the table of the locks,
 // and %[2]s that of the records.
@@ -58,91 +55,6 @@ func Migrate(ctx context.Context, pool *pgxpool.Pool, opts ...Option) error {
 		return err
 	}
 
-	// A stricter isolation level would hide the work of the previous holder of the lock.
-	err = pgx.BeginTxFunc(ctx, pool, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}, func(tx pgx.Tx) error {
-		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock($1)", migrationLock); err != nil {
-			return err
-		}
-		if err := useSchema(ctx, tx, c.schema); err != nil {
-			return err
-		}
-		return applyMigrations(ctx, tx)
-	})
-
-	if sqlState(err) == insufficientPrivilege {
-		_, unusable := pool.Exec(ctx, fmt.Sprintf(checkTablesSQL, c.table("reqlock_locks"), c.table("reqlock_records")))
-		if unusable == nil {
-			return nil
-		}
-		err = fmt.Errorf("%w, and the tables are not ready (%v): migrate as a role with CREATE, and grant this role the use of the tables", err, unusable)
-	}
-	if err != nil {
-		return fmt.Errorf("pglock: migrate: %w", explain(err))
-	}
-	return nil
-}
-
-func useSchema(ctx context.Context, tx pgx.Tx, schema string) error {
-	if schema == "" {
-		return nil
-	}
-	quoted := pgx.Identifier{schema}.Sanitize()
-	if err := createIfMissing(ctx, tx, "CREATE SCHEMA "+quoted, "SELECT FROM pg_namespace WHERE nspname = $1", schema); err != nil {
-		return err
-	}
-	_, err := tx.Exec(ctx, "SET LOCAL search_path = "+quoted)
-	return err
-}
-
-// createIfMissing runs create if the query finds no row. Unlike CREATE IF NOT EXISTS,
-// it needs no rights when the object exists.
-func createIfMissing(ctx context.Context, tx pgx.Tx, create, query, name string) error {
-	found, err := tx.Exec(ctx, query, name)
-	if err == nil && found.RowsAffected() == 0 {
-		_, err = tx.Exec(ctx, create)
-	}
-	return err
-}
-
-// applyMigrations applies the migrations that the table reqlock_migrations does not list yet, in
-// the order of their names.
-func applyMigrations(ctx context.Context, tx pgx.Tx) error {
-	err := createIfMissing(ctx, tx,
-		"CREATE TABLE reqlock_migrations (name text PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now())",
-		"SELECT FROM pg_class WHERE relname = $1 AND pg_table_is_visible(oid)", "reqlock_migrations")
-	if err != nil {
-		return err
-	}
-
-	rows, _ := tx.Query(ctx, "SELECT name FROM reqlock_migrations") // CollectRows returns the error
-	applied, err := pgx.CollectRows(rows, pgx.RowTo[string])
-	if err != nil {
-		return err
-	}
-
-	names, err := fs.Glob(Migrations(), "*.sql")
-	if err != nil {
-		return err
-	}
-	for _, name := range names {
-		if slices.Contains(applied, name) {
-			continue
-		}
-		if err := applyMigration(ctx, tx, name); err != nil {
-			return fmt.Errorf("%s: %w", name, err)
-		}
-	}
-	return nil
-}
-
-func applyMigration(ctx context.Context, tx pgx.Tx, name string) error {
-	sql, err := fs.ReadFile(Migrations(), name)
-	if err != nil {
-		return err
-	}
-	if _, err := tx.Exec(ctx, string(sql)); err != nil {
-		return err
-	}
-	_, err = tx.Exec(ctx, "INSERT INTO reqlock_migrations (name) VALUES ($1)", name)
-	return err
+	check := fmt.Sprintf(checkTablesSQL, c.table("reqlock_locks"), c.table("reqlock_records"))
+	return pgdb.Migration{Package: "pglock", Files: Migrations(), Schema: c.schema, CheckSQL: check}.Apply(ctx, pool)
 }

@@ -8,7 +8,9 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
 
+	"github.com/reqlock/reqlock/internal/stores/pgdb"
 	"github.com/reqlock/reqlock/middleware/agent/internal/chatlog"
 )
 
@@ -16,9 +18,19 @@ import (
 func (s *store) transact(ctx context.Context, queue func(*pgx.Batch)) error {
 	var batch pgx.Batch
 	batch.Queue("BEGIN ISOLATION LEVEL READ COMMITTED") // stricter levels fail on concurrent updates
+	batch.Queue("SELECT " + pgdb.ByIndex + ", " + pgdb.Durable)
 	queue(&batch)
 	batch.Queue("COMMIT")
-	return s.pool.SendBatch(ctx, &batch).Close()
+
+	return s.pool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
+		err := conn.SendBatch(ctx, &batch).Close()
+
+		// The pool discards a connection with an open transaction. That helps only if its server is no longer the primary.
+		if state := pgdb.SQLState(err); state != "" && state != pgdb.ReadOnlyTransaction {
+			_, _ = conn.Exec(ctx, "ROLLBACK")
+		}
+		return pgdb.Explain("pglog", err)
+	})
 }
 
 func (*store) Check(string) error { return nil }
@@ -72,7 +84,7 @@ INSERT INTO reqlock_chat_entries (agent, owner, chat, position, line, created_at
 
 	repairSQL = `
 UPDATE reqlock_chats SET title = $4, status = $5, checked_at = CASE WHEN $6 OR backlog > 0 THEN now() END
-WHERE agent = $1 AND owner = $2 AND id = $3 AND length = $7 AND NOT deleted`
+WHERE agent = $1 AND owner = $2 AND id = $3 AND length = $7 AND last = $8`
 )
 
 func (s *store) Write(ctx context.Context, chat chatlog.Key, w chatlog.Write) error {
@@ -81,7 +93,7 @@ func (s *store) Write(ctx context.Context, chat chatlog.Key, w chatlog.Write) er
 	switch {
 	case w.Line.Text == "":
 		sql = repairSQL
-		args = append(args, w.Length)
+		args = append(args, w.Length, digest(w.Last))
 	case w.Length == 0:
 		sql = createSQL
 		args = append(args, w.Rest, w.Line.Text, w.Line.Time, digest(w.Line.Text))
@@ -120,12 +132,12 @@ func (s *store) Advance(ctx context.Context, chat chatlog.Key, backlog chatlog.B
 	})
 }
 
+// claimSQL finds its rows by ctid, because a join that was planned for an empty table reads all chats of the agent.
 const claimSQL = `
-WITH quiet AS MATERIALIZED (
-	SELECT owner, id FROM reqlock_chats WHERE agent = $1 AND checked_at <= now() - make_interval(secs => $2)
-	ORDER BY checked_at LIMIT $3 FOR NO KEY UPDATE SKIP LOCKED)
-UPDATE reqlock_chats c SET checked_at = now() FROM quiet
-WHERE c.agent = $1 AND c.owner = quiet.owner AND c.id = quiet.id RETURNING c.agent, c.owner, c.id`
+UPDATE reqlock_chats SET checked_at = now() WHERE ctid = ANY (ARRAY(
+	SELECT ctid FROM reqlock_chats WHERE agent = $1 AND checked_at <= now() - make_interval(secs => $2)
+	ORDER BY checked_at LIMIT $3 FOR NO KEY UPDATE SKIP LOCKED))
+RETURNING agent, owner, id`
 
 func (s *store) Claim(ctx context.Context, agent string) ([]chatlog.Key, error) {
 	return collect[chatlog.Key](ctx, s, claimSQL, agent, chatlog.Quiet.Seconds(), chatlog.ClaimSize)
