@@ -1,0 +1,28 @@
+export const headers = { Authorization: "Bearer ann-token" }; // Replace this with your login.
+export const chatID = new URLSearchParams(location.search).get("chat") || "1";
+export const urlOf = (/** @type {string} */ id) => `/chats/${encodeURIComponent(id)}`;
+export const newID = () => crypto.getRandomValues(new Uint32Array(4)).join("-"); // randomUUID needs HTTPS.
+
+/** Waits for ms, or until the signal is aborted. @param {number} ms @param {AbortSignal} [signal] @returns {Promise<unknown>} */
+export const sleep = (ms, signal) => new Promise((resolve) => {
+  setTimeout(resolve, signal?.aborted ? 0 : ms);
+  signal?.addEventListener("abort", resolve);
+});
+
+/**
+ * The status is 0 if no usable response has arrived. error is the server's reason for a 4xx.
+ * @template Body @typedef {{ status: number, body?: Body, error?: string }} Reply
+ */
+
+/** Makes one attempt. @template Body @param {string} url @param {RequestInit} [init] @returns {Promise<Reply<Body>>} */
+export async function request(url, init) {
+  try {
+    const response = await fetch(url, { headers, signal: AbortSignal.timeout(10_000), ...init });
+    const { status } = response;
+    if (status === 204 || status >= 500) return { status };
+    const body = await response.json();
+    return response.ok ? { status, body } : { status, error: body.error.message };
+  } catch {
+    return { status: 0 };
+  }
+}

@@ -1,0 +1,32 @@
+export const byID = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
+
+/** Strings become text nodes, never HTML. @param {string} tag @param {string} className @param {(Node | string)[]} children */
+export function element(tag, className, ...children) {
+  const node = Object.assign(document.createElement(tag), { className });
+  node.append(...children);
+  return node;
+}
+
+/** @param {() => void} action @returns {(event: MouseEvent) => void} */
+export const clickHandler = (action) => (event) => {
+  if (event.detail > 1) return; // The second click of a double click could hit the button of the next tool.
+  byID("messages").focus({ preventScroll: true }); // The button is about to disappear, or to be disabled.
+  action();
+};
+
+/** The id must name the action's target, because update keeps an equal button. @param {string} id @param {string} label @param {() => void} action */
+export function button(id, label, action) {
+  return Object.assign(element("button", label === "Approve" ? "primary" : "", label), { id, onclick: clickHandler(action) });
+}
+
+/** Replaces only the children that differ, which keeps the focus and a selection. @param {string} id @param {Node[]} nodes */
+export function update(id, nodes) {
+  const old = [...byID(id).childNodes];
+  for (const extra of old.slice(nodes.length)) extra.remove();
+  nodes.forEach((node, i) => {
+    if (!old[i]) byID(id).append(node);
+    else if (!old[i].isEqualNode(node)) old[i].replaceWith(node);
+  });
+}
+
+export const setText = (/** @type {string} */ id, /** @type {string} */ text) => update(id, text ? [new Text(text)] : []);
