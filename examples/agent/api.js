@@ -21,7 +21,7 @@ export async function request(url, init) {
     const { status } = response;
     if (status === 204 || status >= 500) return { status };
     const body = await response.json();
-    return response.ok ? { status, body } : { status, error: body.error.message };
+    return response.ok ? { status, body } : { status, error: body.error?.message ?? "The server has rejected the request." };
   } catch {
     return { status: 0 };
   }

@@ -77,7 +77,7 @@ func TestPageKeepsActionsAcrossAReload(t *testing.T) {
 	// An approval waits for a new click, and disappears when another device decides.
 	v.gateway.block("approve")
 	v.press(approveButton)
-	v.shows("#queue .message, .tool button", "ApproveSending…")
+	v.shows("#queue .message, .tool button, #status", "ApproveSending…", "Sending your decision…")
 	v.do(chromedp.Reload())
 	v.shows(".tool button, #queue small", "Approve", "Refuse", "Not confirmed")
 	v.chat.do(v.pod, refusal(v.chat.awaitRest(v.pod).awaiting()))
@@ -154,7 +154,7 @@ func TestPageFitsASmallWindow(t *testing.T) {
 		})`, selector))
 	}
 
-	// Arabic starts on the right.
+	// Arabic runs from right to left, so its final "!" is on the left.
 	v.until(`[document.querySelector("#queue .message").firstChild].every((text) => {
 		const leftOf = (i) => {
 			const range = new Range();
