@@ -11,6 +11,7 @@ import (
 
 	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/internal/request/ginctx"
+	"github.com/reqlock/reqlock/internal/stores/pgdb"
 	"github.com/reqlock/reqlock/middleware/lock"
 	"github.com/reqlock/reqlock/middleware/records"
 )
@@ -203,7 +204,7 @@ const abortSQL = `ROLLBACK; BEGIN; DO $$BEGIN RAISE 'reqlock: Save has failed, s
 // leave an outer transaction free to commit.
 func abort(ctx context.Context, tx pgx.Tx) error {
 	_, err := tx.Exec(ctx, abortSQL)
-	if sqlState(err) != raiseException && !errors.Is(err, pgx.ErrTxClosed) { // the server has not run abortSQL
+	if pgdb.SQLState(err) != raiseException && !errors.Is(err, pgx.ErrTxClosed) { // the server has not run abortSQL
 		_ = tx.Conn().Close(ctx) // the socket is closed even after an error
 	}
 	return tx.Rollback(ctx)
