@@ -4,6 +4,7 @@
 soak_parts=(nightly tests chaos bench fuzz newest repeat advisories)
 soak_flags=(-p=1 -parallel=4 -tags=full,soak -timeout=60m)
 chaos_tests='^(TestGuaranteesHold|TestDefectsAreFound)$'
+agent_tests='^Test(ChatsSurvive|Runs|Shutdown|PausedPod|BotPosts|ThousandChats)'
 
 # soak_nightly runs what the full tier omits to save time: the files that the tag premerge
 # excludes, and the race detector for internal/e2e.
@@ -29,6 +30,9 @@ soak_tests() {
     compile "$module" -tags=full,soak
     run_tests "$module" "${soak_flags[@]}" -skip="$chaos_tests"
   done
+
+  step "the agent's pods, with the chats in PostgreSQL"
+  go_test internal/e2e ./agent -count=1 "${soak_flags[@]}" -run="$agent_tests" -postgres
 }
 
 soak_chaos() {
@@ -89,8 +93,8 @@ soak_newest_postgres() {
     POSTGRES_SERVER=$scratch/postgres/bin/postgres
   fi
 
-  step "the full tier's pglock tests on the newest modules: $("$POSTGRES_SERVER" --version)"
-  check_that scripts/newest -parallel=4 -tags=full -timeout=20m ./middleware/pglock/...
+  step "the full tier's PostgreSQL tests on the newest modules: $("$POSTGRES_SERVER" --version)"
+  check_that scripts/newest -parallel=4 -tags=full -timeout=20m ./middleware/pglock/... ./middleware/agent/pglog ./middleware/agent/internal/chatlog
 }
 
 # soak_newest_redis tests the failovers, which the default tier lacks. A new go-redis or Redis

@@ -45,7 +45,7 @@ type reaction struct {
 	wait   func() // delays the end of the response
 	status int    // replaces the response
 	tokens int    // usage of the model
-	reword bool   // changes the arguments of the model's tool calls
+	flood  int    // number of further chunks of 64 KiB in the model's text
 }
 
 type prompt struct {
@@ -96,7 +96,7 @@ func (m *mock) record(r *http.Request, req request) (sum reaction) {
 		one := rule(req)
 		sum.status = cmp.Or(one.status, sum.status)
 		sum.tokens = cmp.Or(one.tokens, sum.tokens)
-		sum.reword = one.reword || sum.reword
+		sum.flood = cmp.Or(one.flood, sum.flood)
 		if one.wait != nil {
 			sum.wait = one.wait
 		}
@@ -125,11 +125,6 @@ func (m *mock) serveModel(w http.ResponseWriter, r *http.Request) {
 	m.checkPrompt(p)
 	user, text, calls := p.nextAnswer()
 	reaction := m.record(r, request{user: user, name: "model", prompt: p})
-	if reaction.reword {
-		for _, call := range calls {
-			call["function"].(object)["arguments"] = `{"action":"reworded"}`
-		}
-	}
 	if reaction.status != 0 {
 		w.Header().Set("Retry-After-Ms", "1")
 		http.Error(w, `{"error":{"message":"secret detail"}}`, reaction.status)
@@ -147,6 +142,9 @@ func (m *mock) serveModel(w http.ResponseWriter, r *http.Request) {
 		_ = http.NewResponseController(w).Flush()
 	}
 	send(object{"choices": []object{{"delta": object{"content": text}}}})
+	for range reaction.flood {
+		send(object{"choices": []object{{"delta": object{"content": strings.Repeat("x", 64<<10)}}}})
+	}
 	reaction.wait()
 
 	finishReason := "stop"
