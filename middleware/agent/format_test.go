@@ -84,7 +84,7 @@ func TestStoredFormat(t *testing.T) {
 {"id":"STEP","kind":"failure","note":"No.","code":"filtered"}`, "\n"+nameIDs(strings.Join(store.lines(), "\n")))
 
 		_, keys := b.seen()
-		assert.Equal(t, "616eac31c1caba8e2d93ceffc8a00e63", keys[0])
+		assert.Equal(t, "1083142d84e7491d4e2d97e8de1d4315", keys[0])
 
 		effects, err := once.New(locks, "support-tools", time.Hour)
 		require.NoError(t, err)

@@ -35,7 +35,7 @@ func (a *Agent) repair(ctx context.Context, ref Ref) error {
 
 	hookRemoved := a.config.OnRest == nil && time.Since(last.Time) > maxRestAge
 	if tail.Backlog.From > 0 && (hookRemoved || unreadable != nil) {
-		err = a.advanceBacklog(ref, chatlog.Backlog{From: tail.Length + 1}, w.Working)
+		err = a.advanceBacklog(ref, chatlog.Progress{From: tail.Length + 1, Length: w.Length, Last: w.Last, Working: w.Working})
 	}
 	return errors.Join(err, a.write(ctx, ref, w))
 }

@@ -24,7 +24,8 @@ type Rest struct {
 	// chat does not rest while messages are queued. After a Decision, there can be none.
 	NewTurns []Turn
 
-	// IdempotencyKey names this version of this chat. It has 32 hexadecimal digits, and is the same in each repetition.
+	// IdempotencyKey names this version of this chat. It has 32 hexadecimal digits, and is the same in each
+	// repetition. If the log loses an answer, and the model writes another, that rest has a new key.
 	IdempotencyKey string
 }
 
@@ -72,7 +73,7 @@ func (a *Agent) reportNextRest(lease context.Context, ref Ref) (done bool, err e
 		a.logger().Error("reqlock: OnRest has failed too often, and is not called again for this rest", "user", ref.User, "chat", ref.ID, "version", s.version)
 	case found:
 		// The attempt is counted first, so that a hook which crashes its process also comes to an end.
-		if err := a.advanceBacklog(ref, chatlog.Backlog{From: s.version, Attempts: attempts + 1}, false); err != nil {
+		if err := a.advanceBacklog(ref, s.progress(chatlog.Backlog{From: s.version, Attempts: attempts + 1})); err != nil {
 			return true, err
 		}
 		if err := a.callOnRest(s, oldTurns); err != nil {
@@ -81,7 +82,7 @@ func (a *Agent) reportNextRest(lease context.Context, ref Ref) (done bool, err e
 			return false, nil
 		}
 	}
-	return s.version == tail.Length, a.advanceBacklog(ref, chatlog.Backlog{From: s.version + 1}, s.status() == Working)
+	return s.version == tail.Length, a.advanceBacklog(ref, s.progress(chatlog.Backlog{From: s.version + 1}))
 }
 
 // readUntilRest applies lines until a rest begins at the version from or later. oldTurns is the
@@ -103,8 +104,11 @@ func (s *state) readUntilRest(lines []chatlog.Line, from int) (oldTurns int, fou
 }
 
 func (a *Agent) callOnRest(s *state, oldTurns int) error {
-	// After lost writes, another message can reach the same version.
-	name := fmt.Appendf(nil, "%q %q %q %q %d", a.config.Name, s.ref.User, s.ref.ID, s.message.ID, s.version)
+	// After lost writes, another message, answer or call can reach the same version.
+	name := fmt.Appendf(nil, "%q %q %q %q %d %q", a.config.Name, s.ref.User, s.ref.ID, s.message.ID, s.version, s.awaited())
+	for _, turn := range s.turns[oldTurns:] {
+		name = fmt.Appendf(name, " %q %q", turn.Kind, turn.Text)
+	}
 	chat := s.export()
 	rest := Rest{Ref: s.ref, Chat: chat, NewTurns: chat.Turns[oldTurns:], IdempotencyKey: fmt.Sprintf("%.16x", sha256.Sum256(name))}
 
@@ -114,9 +118,14 @@ func (a *Agent) callOnRest(s *state, oldTurns int) error {
 	return err
 }
 
+// progress returns b with the last line of s. If the log loses that line, b would skip the rests that replace it.
+func (s *state) progress(b chatlog.Backlog) chatlog.Progress {
+	return chatlog.Progress{Backlog: b, Length: s.version, Last: s.last.Text, Working: s.status() == Working}
+}
+
 // advanceBacklog needs no context, because it must also record a success during a shutdown.
-func (a *Agent) advanceBacklog(ref Ref, b chatlog.Backlog, working bool) error {
+func (a *Agent) advanceBacklog(ref Ref, p chatlog.Progress) error {
 	ctx, cancel := context.WithTimeout(context.Background(), storeTimeout)
 	defer cancel()
-	return storeError(a.store.Advance(ctx, a.key(ref), b, working))
+	return storeError(a.store.Advance(ctx, a.key(ref), p))
 }

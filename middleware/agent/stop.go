@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/reqlock/reqlock/internal/base"
 	"github.com/reqlock/reqlock/middleware/once"
 	"github.com/reqlock/reqlock/middleware/records"
 )
@@ -25,7 +26,16 @@ func (a *Agent) Delete(ctx context.Context, chat Ref) error {
 	if err := chat.check(); err != nil {
 		return err
 	}
-	s, _ := a.load(ctx, chat) // An unreadable chat must be deletable too.
+	s, err := a.load(ctx, chat)
+	if err != nil && !errors.Is(err, errUnreadable) && !base.Is[*InputError](err) { // Such chats must be deletable too.
+		return err
+	}
+
+	// The records come first, because a retry cannot read the messages of a deleted chat.
+	if s.answering {
+		a.recordStopped(ctx, chat, s.work)
+	}
+	a.recordStopped(ctx, chat, s.queued)
 
 	deleteCtx, cancel := context.WithTimeout(ctx, storeTimeout)
 	defer cancel()
@@ -34,10 +44,6 @@ func (a *Agent) Delete(ctx context.Context, chat Ref) error {
 	}
 
 	a.interrupt(ctx, chat)
-	if s.answering {
-		a.recordStopped(ctx, chat, s.work)
-	}
-	a.recordStopped(ctx, chat, s.queued)
 	return nil
 }
 

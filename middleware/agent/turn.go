@@ -58,7 +58,8 @@ type Stop struct {
 
 	// LastMessage is optional. It is the ID of the last message that the sender knows, including its own.
 	// The Stop then spares the messages that were stored later, and it does nothing if the model has
-	// received one of them. If the named message has not arrived yet, it will be rejected.
+	// received one of them. If the named message has not arrived yet, the Stop spares
+	// none, and that message will be rejected.
 	LastMessage string
 
 	Time time.Time // set by the Agent

@@ -124,11 +124,12 @@ const advanceSQL = `
 UPDATE reqlock_chats
 SET backlog = CASE WHEN length >= $4 THEN $4 ELSE 0 END, attempts = CASE WHEN length >= $4 THEN $5 ELSE 0 END,
 	checked_at = CASE WHEN length >= $4 OR $6 THEN checked_at END
-WHERE agent = $1 AND owner = $2 AND id = $3 AND backlog BETWEEN 1 AND $4`
+WHERE agent = $1 AND owner = $2 AND id = $3 AND backlog BETWEEN 1 AND $4 AND EXISTS (
+	SELECT FROM reqlock_chat_entries WHERE agent = $1 AND owner = $2 AND chat = $3 AND position = $7 AND line = $8)`
 
-func (s *store) Advance(ctx context.Context, chat chatlog.Key, backlog chatlog.Backlog, working bool) error {
+func (s *store) Advance(ctx context.Context, chat chatlog.Key, p chatlog.Progress) error {
 	return s.transact(ctx, func(b *pgx.Batch) {
-		b.Queue(s.tables.Replace(advanceSQL), chat.Agent, chat.User, chat.ID, backlog.From, backlog.Attempts, working)
+		b.Queue(s.tables.Replace(advanceSQL), chat.Agent, chat.User, chat.ID, p.From, p.Attempts, p.Working, p.Length-1, p.Last)
 	})
 }
 
