@@ -190,8 +190,8 @@ func (u *user) checkEffects(v view) {
 			continue
 		}
 		effects[r.action]++
-		if effects[r.action] > 1 {
-			u.report("%s has %d effects", r.action, effects[r.action])
+		if effects[r.action] > 1 && r.name != "search" { // A read-only tool runs again after a crash.
+			u.report("%s of %s has %d effects", r.action, r.name, effects[r.action])
 		}
 		if at, ok := u.approved[r.action]; r.name == "mail" && (!ok || i < at) {
 			u.report("%s has acted without its approval", r.action)

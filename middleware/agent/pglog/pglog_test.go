@@ -180,7 +180,7 @@ func TestPlansSurviveTheGrowthOfEmptyTables(t *testing.T) {
 				{"create", func() error { return store.Write(ctx, key, chatlog.Write{Line: firstLine.Line, Rest: true}) }},
 				{"append", func() error { return store.Write(ctx, key, chatlog.Write{Length: 1, Last: "a", Line: firstLine.Line}) }},
 				{"repair", func() error { return store.Write(ctx, key, chatlog.Write{Length: 2, Last: "a"}) }},
-				{"advance", func() error { return store.Advance(ctx, key, chatlog.Backlog{From: 2}, false) }},
+				{"advance", func() error { return store.Advance(ctx, key, chatlog.Progress{From: 2, Length: 1, Last: "a"}) }},
 				{"read", func() error { return errorOf(store.Read(ctx, key, 0)) }},
 				{"list", func() error { return errorOf(store.List(ctx, key.Agent, key.User, firstPage, 2)) }},
 				{"claim", func() error { return errorOf(store.Claim(ctx, key.Agent)) }},

@@ -25,7 +25,7 @@ func TestStoredFormat(t *testing.T) {
 			require.NoError(t, store.Write(ctx, key, firstLine))
 			require.NoError(t, store.Write(ctx, key, second))
 		}
-		require.NoError(t, store.Advance(ctx, chat, chatlog.Backlog{From: 2, Attempts: 3}, false))
+		require.NoError(t, store.Advance(ctx, chat, chatlog.Progress{From: 2, Attempts: 3, Length: 2, Last: "b"}))
 		require.NoError(t, store.Delete(ctx, deleted))
 
 		keys := strings.ReplaceAll("@active @backlogs @chats:ann @log:1:ann @log:2:ann @summaries:ann @times:1:ann", "@", prefix)

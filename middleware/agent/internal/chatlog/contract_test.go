@@ -90,9 +90,10 @@ func (s suite) write(id string, w chatlog.Write) {
 	require.NoError(s.t, s.Write(s.t.Context(), s.key(id), s.onTop(id, w)))
 }
 
+// advance stands for a writer that has read the chat's first line.
 func (s suite) advance(id string, b chatlog.Backlog, working bool) {
 	s.t.Helper()
-	require.NoError(s.t, s.Advance(s.t.Context(), s.key(id), b, working))
+	require.NoError(s.t, s.Advance(s.t.Context(), s.key(id), chatlog.Progress{Backlog: b, Length: 1, Last: "a", Working: working}))
 }
 
 func (s suite) claim() []chatlog.Key {
@@ -203,6 +204,11 @@ func testBacklog(t *testing.T, s suite) {
 	s.advance("1", chatlog.Backlog{From: 2, Attempts: 8}, false)
 	assert.Equal(t, chatlog.Backlog{From: 3}, backlog(), "A late Advance changes nothing.")
 
+	for _, lost := range []chatlog.Progress{{From: 4, Length: 3, Last: "x"}, {From: 5, Length: 4, Last: "c"}} {
+		require.NoError(t, s.Advance(t.Context(), s.key("1"), lost))
+		assert.Equal(t, chatlog.Backlog{From: 3}, backlog(), "The chat has lost the writer's last line.")
+	}
+
 	s.advance("1", chatlog.Backlog{From: 4, Attempts: 1}, false)
 	assert.Zero(t, backlog())
 
@@ -238,7 +244,7 @@ func (s suite) claimUntil(id string) (ids []string) {
 
 func testClaims(t *testing.T, s suite) {
 	working := chatlog.Write{Line: line("a"), Working: true}
-	resting := chatlog.Write{Line: line("b"), Rest: true}
+	resting := chatlog.Write{Line: line("a"), Rest: true}
 	idle := chatlog.Write{Line: line("c")}
 	for id, writes := range map[string][]chatlog.Write{
 		"idle":               {idle},
