@@ -286,7 +286,7 @@ func testManyClaims(t *testing.T, s suite) {
 }
 
 func testList(t *testing.T, s suite) {
-	start := time.Now().Add(-time.Millisecond)
+	start := time.Now().Truncate(time.Microsecond)
 	for _, id := range []string{"c", "a", "d", "b", "c"} {
 		s.write(id, chatlog.Write{Line: line("a"), Title: "old", Status: "working"})
 	}
@@ -295,7 +295,7 @@ func testList(t *testing.T, s suite) {
 
 	page, ids := s.list(firstPage, 3)
 	require.Equal(t, []string{"c", "b", "d"}, ids)
-	assert.WithinRange(t, page[0].Updated, start, time.Now())
+	assert.WithinRange(t, page[0].Updated, start, time.Now().Add(time.Second)) // A store can add microseconds, to keep its times distinct.
 
 	page, ids = s.list(page[2], 3)
 	require.Equal(t, []string{"a"}, ids, "A repair does not move a chat.")
