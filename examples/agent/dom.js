@@ -22,11 +22,13 @@ export function button(id, label, action) {
 /** Replaces only the children that differ, which keeps the focus and a selection. @param {string} id @param {Node[]} nodes */
 export function update(id, nodes) {
   const old = [...byID(id).childNodes];
-  for (const extra of old.slice(nodes.length)) extra.remove();
-  nodes.forEach((node, i) => {
-    if (!old[i]) byID(id).append(node);
-    else if (!old[i].isEqualNode(node)) old[i].replaceWith(node);
-  });
+  for (const node of nodes) {
+    const equal = old.findIndex((child) => child.isEqualNode(node));
+    if (equal < 0) byID(id).insertBefore(node, old[0] ?? null);
+    const passed = old.splice(0, equal + 1);
+    for (const stale of passed.slice(0, -1)) stale.remove();
+  }
+  for (const stale of old) stale.remove();
 }
 
 export const setText = (/** @type {string} */ id, /** @type {string} */ text) => update(id, text ? [new Text(text)] : []);

@@ -129,8 +129,13 @@ func TestPageOffersLostMessagesAgain(t *testing.T) {
 	v.until(`document.querySelector("#error").textContent.startsWith("The server has lost")`)
 	v.screenshot("lost")
 
+	// The second message's button keeps the focus while the first message moves into the queue.
+	v.gateway.block("message")
 	v.press(againButton)
-	v.press(againButton)
+	v.until(fmt.Sprintf(`(document.querySelector(%q).focus(), true)`, againButton))
+	v.gateway.unblock()
+	v.shows("#queue small", "Queued", "Lost by the server")
+	v.do(chromedp.KeyEvent("\r"))
 	v.shows("#queue .message, #error", "ann/bQueued", "ann/cQueued", "")
 }
 
