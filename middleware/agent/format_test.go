@@ -92,6 +92,10 @@ func TestStoredFormat(t *testing.T) {
 		require.NoError(t, err)
 		assert.JSONEq(t, `{"Call":"CALL1","Outcome":{"state":"done","result":"<paid>"}}`, nameIDs(string(record)))
 
+		call, _, err := once.Do(t.Context(), effects, "1:ann:message:m1:refund:0:message:m1", func(context.Context) (string, error) { return "", nil })
+		require.NoError(t, err)
+		assert.Equal(t, "CALL1", nameIDs(call))
+
 		stops, err := once.New(locks, "support-stops", time.Hour)
 		require.NoError(t, err)
 		state, err := stops.State(t.Context(), "1:ann:message:m1")

@@ -132,28 +132,39 @@ func TestPendingCallDoesNotRunIfADeploymentMakesItsToolStricter(t *testing.T) {
 }
 
 func TestRewordedCallDoesNotActAgainAfterLostWrites(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var asks, tickets atomic.Int32
-		ticket := agent.NewTool("ticket", "", func(context.Context, agent.CallInfo, map[string]any) (string, error) {
-			tickets.Add(1)
-			return "open", nil
-		})
-		model := modelFunc(func(ctx context.Context, p *agent.Prompt) (*agent.Answer, error) {
-			answer, err := obey(ctx, p)
-			for i := range answer.Calls {
-				answer.Calls[i].Arguments = fmt.Sprintf(`{"title":"wording %d"}`, asks.Add(1))
-			}
-			return answer, err
-		})
-		store, log := newSpyLog()
-		p := start(t, memlock.New(), agent.Config{Log: log, Model: model, Tools: []agent.Tool{ticket.WithoutApproval()}})
-		p.send("1", "ticket")
-		require.Equal(t, "ticket | ok [done] | done", story(p.wait()))
+	for name, c := range map[string]struct {
+		option func(agent.Tool) agent.Tool
+		err    error
+	}{
+		"with a result":                {func(t agent.Tool) agent.Tool { return t }, nil},
+		"repeatable, without a result": {agent.Tool.Repeatable, errors.New("the COMMIT has timed out")},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var asks, tickets atomic.Int32
+				ticket := agent.NewTool("ticket", "", func(context.Context, agent.CallInfo, map[string]any) (string, error) {
+					tickets.Add(1)
+					return "open", c.err
+				})
+				model := modelFunc(func(ctx context.Context, p *agent.Prompt) (*agent.Answer, error) {
+					answer, err := obey(ctx, p)
+					for i := range answer.Calls {
+						answer.Calls[i].Arguments = fmt.Sprintf(`{"title":"wording %d"}`, asks.Add(1))
+					}
+					return answer, err
+				})
+				store, log := newSpyLog()
+				p := start(t, memlock.New(), agent.Config{Log: log, Model: model, Tools: []agent.Tool{c.option(ticket).WithoutApproval()}})
+				p.send("1", "ticket")
+				synctest.Wait()
+				require.EqualValues(t, 1, tickets.Load())
 
-		store.loseFrom(`"kind":"answer"`)
-		assert.Equal(t, "ticket | ok [unknown] | done", story(p.wait()))
-		assert.EqualValues(t, 1, tickets.Load())
-	})
+				store.loseFrom(`"kind":"answer"`)
+				assert.Equal(t, "ticket | ok [unknown] | done", story(p.wait()))
+				assert.EqualValues(t, 1, tickets.Load())
+			})
+		})
+	}
 }
 
 func TestOneAnswerOrResultCannotFillTheChat(t *testing.T) {
