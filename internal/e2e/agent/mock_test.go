@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 )
@@ -45,7 +46,7 @@ type reaction struct {
 	wait   func() // delays the end of the response
 	status int    // replaces the response
 	tokens int    // usage of the model
-	flood  int    // number of further chunks of 64 KiB in the model's text
+	flood  *hold  // makes the model send text until the pod stops reading, and then arrives
 }
 
 type prompt struct {
@@ -142,8 +143,8 @@ func (m *mock) serveModel(w http.ResponseWriter, r *http.Request) {
 		_ = http.NewResponseController(w).Flush()
 	}
 	send(object{"choices": []object{{"delta": object{"content": text}}}})
-	for range reaction.flood {
-		send(object{"choices": []object{{"delta": object{"content": strings.Repeat("x", 64<<10)}}}})
+	if reaction.flood != nil {
+		flood(reaction.flood, func(text string) { send(object{"choices": []object{{"delta": object{"content": text}}}}) })
 	}
 	reaction.wait()
 
@@ -154,6 +155,17 @@ func (m *mock) serveModel(w http.ResponseWriter, r *http.Request) {
 	send(object{"choices": []object{{"delta": object{"tool_calls": calls}, "finish_reason": finishReason}}})
 	send(object{"choices": []object{}})
 	fmt.Fprint(w, "data: [DONE]\n\n")
+}
+
+// flood sends up to 64 MiB. If one send blocks for a second, stalled arrives, and that send is the last.
+func flood(stalled *hold, send func(text string)) {
+	for range 1024 {
+		timer := time.AfterFunc(time.Second, stalled.arrive)
+		send(strings.Repeat("x", 64<<10))
+		if !timer.Stop() {
+			return
+		}
+	}
 }
 
 type object = map[string]any

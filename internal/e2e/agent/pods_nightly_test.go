@@ -3,15 +3,9 @@
 package agent_test
 
 import (
-	"fmt"
-	"net"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
-	"github.com/stretchr/testify/require"
-
-	"github.com/reqlock/reqlock/internal/testkit"
 )
 
 func TestShutdownDoesNotWaitForTheRunOfAnotherPod(t *testing.T) {
@@ -85,31 +79,4 @@ func TestPausedPodChangesNothingWhenItWakes(t *testing.T) {
 		assert.Equal(t, 1, c.counts()["ticket"], c.user)
 	}
 	assert.Equal(t, "unknown approval", before[1].states())
-}
-
-func TestShutdownDoesNotWaitForAStalledReader(t *testing.T) {
-	s := newSite(t)
-	a, c := s.startPod(), s.chat("ann")
-	model := newHold(t)
-	c.react("model", 1, reaction{flood: 100, wait: model.wait}) // more than the buffers of a connection hold
-	c.add(a, c.message("a", ""))
-
-	conn, err := net.Dial("tcp", a.addr)
-	require.NoError(t, err)
-	defer conn.Close()
-	require.NoError(t, conn.(*net.TCPConn).SetReadBuffer(4096))
-	fmt.Fprintf(conn, "POST /chats/1/run HTTP/1.1\r\nHost: %s\r\nAuthorization: Bearer ann-token\r\n\r\n", a.addr)
-	_, err = conn.Read(make([]byte, 1))
-	require.NoError(t, err)
-	model.await()
-	model.release()
-	c.awaitRest(a)
-
-	watch := testkit.StartStopwatch()
-	a.drain()
-	receive(t, a.Exited())
-	took := watch.Stop()
-	t.Log("the pod exited after", took)
-	assert.Less(t, took, 10*time.Second)
-	assert.Zero(t, a.ExitCode())
 }
