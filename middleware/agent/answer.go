@@ -25,7 +25,7 @@ func (r *run) entryOf(answer *Answer) entry {
 
 	if size := len(e.encode()); size > max(r.config.MaxChatSize/4, minAnswerLimit) {
 		r.warn(r.chat.ref, "an answer is too large for Config.MaxChatSize", "bytes", size)
-		return entry{Kind: kindFailure, Note: noteLarge}
+		return entry{Kind: kindFailure, Note: noteLarge, Code: "too_large"}
 	}
 	return e
 }

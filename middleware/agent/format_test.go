@@ -111,8 +111,8 @@ func TestRoutesAndMarshalHaveOneFormat(t *testing.T) {
 		assert.JSONEq(t, `{"status":"idle","chat":{"queued":[],"steps":7,"version":12,"turns":[
 			{"id":"message:m1","kind":"message","text":"<b> refund mail mail","time":"2000-01-01T00:00:00Z"},
 			{"id":"STEP","kind":"answer","text":"ok","tokens":7,"time":"2000-01-01T00:00:00Z","calls":[
-				{"id":"CALL1","name":"refund","arguments":"{}","state":"done","result":"<paid>","staff":true,"decision":{"approve":true,"time":"2000-01-01T00:00:10Z"}},
-				{"id":"CALL2","name":"mail","arguments":"{}","state":"refused","result":"Not run: the user has refused.","decision":{"approve":false,"time":"2000-01-01T00:00:20Z"}},
+				{"id":"CALL1","name":"refund","arguments":"{}","state":"done","result":"<paid>","staff":true,"decision":{"callID":"CALL1","approve":true,"time":"2000-01-01T00:00:10Z"}},
+				{"id":"CALL2","name":"mail","arguments":"{}","state":"refused","result":"Not run: the user has refused.","decision":{"callID":"CALL2","approve":false,"time":"2000-01-01T00:00:20Z"}},
 				{"id":"CALL3","name":"mail","arguments":"{}","state":"stopped","result":"Not run: the user has stopped the agent."}]},
 			{"id":"stop:s1","kind":"stop","time":"2000-01-01T00:00:20Z"},
 			{"id":"message:m2","kind":"message","text":"hi","time":"2000-01-01T00:00:20Z"},

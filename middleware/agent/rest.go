@@ -21,7 +21,8 @@ type Rest struct {
 	Chat *Chat
 
 	// NewTurns are the turns of Chat that no earlier Rest had. There can be several answers, because a
-	// chat does not rest while messages are queued. After a Decision, there can be none.
+	// chat does not rest while messages are queued. After a Decision, there can be none. If a call
+	// ends after the Rest of its answer, its State and Result are only in Chat.Turns.
 	NewTurns []Turn
 
 	// IdempotencyKey names this version of this chat. It has 32 hexadecimal digits, and is the same in each

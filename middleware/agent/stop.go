@@ -12,13 +12,15 @@ import (
 )
 
 // Stop stores a Stop. When it has returned, no further tool starts for the stopped messages, in any
-// process. If the chat has no work, Stop does nothing.
+// process. That includes queued messages, and a call that awaits a decision. If the chat has no work,
+// Stop only uses up its ID, and creates the chat if necessary.
 func (a *Agent) Stop(ctx context.Context, chat Ref, s Stop) error {
 	return a.wakeAfter(chat, a.addStop(ctx, chat, s))
 }
 
 // Delete removes a chat from the log, and ends its work like a Stop. The chat's ID can never be used
-// again, so a late retry cannot revive it. Deleting it again has no effect.
+// again, so a late retry cannot revive it. That also applies if the chat did not exist. Deleting it
+// again has no effect, and each other method returns an [InputError].
 //
 // The log keeps the chat's Ref. The Locker's store keeps streamed text for 15 minutes, and the results
 // of tools with an effect for 24 hours.

@@ -2,6 +2,7 @@ package agent_test
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -284,5 +285,24 @@ func TestArgumentsWhoseJSONIsAString(t *testing.T) {
 
 		p.send("1", "go")
 		assert.Equal(t, "{f81d4fae-7dec-11d0-a765-00a0c91e6bf6 [192.0.2.1]}", p.wait().Turns[1].(*agent.Answer).Calls[0].Result)
+	})
+}
+
+func TestToolWithItsOwnSchemaGetsExactArguments(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tool := agent.NewTool("find", "", func(_ context.Context, _ agent.CallInfo, args map[string]json.RawMessage) (string, error) {
+			return string(args["order"]), nil
+		})
+		tool.Schema = []byte(`{"$schema":"http://json-schema.org/draft-07/schema#","type":"object","properties":{"order":{"type":"integer"}}}`)
+		model := modelFunc(func(context.Context, *agent.Prompt) (*agent.Answer, error) {
+			return &agent.Answer{Calls: []agent.Call{{Name: "find", Arguments: `{"order":9007199254740993}`}, {Name: "find", Arguments: `{"order":"1"}`}}}, nil
+		})
+		p := start(t, memlock.New(), agent.Config{Model: model, MaxModelCalls: 1, Tools: []agent.Tool{tool.ReadOnly()}})
+
+		p.send("1", "go")
+		chat := p.wait()
+		assert.Equal(t, "9007199254740993", callsOf(chat)[0].Result)
+		assert.Equal(t, agent.CallFailed, callsOf(chat)[1].State)
+		assert.Equal(t, "limit", chat.Turns[2].(*agent.Failure).Code)
 	})
 }

@@ -54,7 +54,19 @@ func (t Tool) compile() (*jsonschema.Resolved, error) {
 	if schema.Type != "object" {
 		return nil, errors.New(`the arguments must have the type "object": use a struct or a map`)
 	}
+	if err := checkDraft(schema.Schema); err != nil {
+		return nil, err
+	}
 	return schema.Resolve(nil)
+}
+
+// checkDraft validates a value against an empty schema, because jsonschema rejects an unsupported draft only then.
+func checkDraft(draft string) error {
+	empty, err := (&jsonschema.Schema{Schema: draft}).Resolve(nil)
+	if err != nil {
+		return err
+	}
+	return empty.Validate(true)
 }
 
 // check returns the decoded arguments. Its error is for the model. t is nil for an unknown tool.

@@ -21,7 +21,8 @@ func (*Failure) turn() {}
 
 // A Message is a text of the user.
 type Message struct {
-	// ID must be unique in the chat, and the same in each retry. It has the form of [Ref.ID].
+	// ID must be unique in the chat, and the same in each retry. It has the form of [Ref.ID],
+	// so hash a provider's ID that has other characters.
 	ID   string
 	Text string
 	Time time.Time // set by the Agent
@@ -53,7 +54,7 @@ type Answer struct {
 
 // A Stop ends the work on a chat's messages. It cancels a model call, but lets a running tool finish.
 type Stop struct {
-	// ID is like that of a Message. It keeps a late retry from ending later work.
+	// ID is like that of a Message. Each Stop needs a new one, because a retry must not end later work.
 	ID string
 
 	// LastMessage is optional. It is the ID of the last message that the sender knows, including its own.
@@ -68,14 +69,18 @@ type Stop struct {
 // A Failure ends the work on a message without a final answer, after an error of the model or at a limit.
 type Failure struct {
 	ID   string
-	Note string // explanation for the user
-	Code string // see [ModelError.Code]
 	Time time.Time
+	Note string // explanation for the user
+
+	// Code is the [ModelError.Code]. The Agent uses "limit" for a cap of the Config, "budget" for
+	// a quota that is used up, "too_large" for an oversized answer, and "" for any other error.
+	Code string
 }
 
 // A Call is the model's request to run a tool. A Model sets Name and Arguments, and the Agent sets the other fields.
 type Call struct {
-	// ID has 32 hexadecimal digits. It is not the provider's ID, because some providers repeat theirs.
+	// ID has 32 hexadecimal digits. It is not the provider's ID, because some providers repeat theirs. It is
+	// a digest of the agent's Name, the Ref, the message's ID, and the call's position, Name and Arguments.
 	ID string `json:"id"`
 
 	Name      string    `json:"name"`
@@ -107,7 +112,7 @@ const (
 
 // A Decision approves or refuses the call that a chat awaits; see [Chat.Awaiting].
 type Decision struct {
-	Call    string `json:"-"` // the call's ID
+	Call    string `json:"callID"`
 	Approve bool   `json:"approve"`
 
 	// By names the person who decides, for your records. It has up to 1000 bytes, and pages do not get it.
