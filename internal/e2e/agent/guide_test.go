@@ -2,6 +2,7 @@ package agent_test
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 	"os"
 	"os/exec"
@@ -52,9 +53,19 @@ func TestDemoStartsWithOneCommand(t *testing.T) {
 
 	c.add(p, input{"message", "1", "The printer is broken"})
 	mail := c.awaitRest(p).awaiting() // without a page
-	v := c.do(p, refusal(mail))
-	assert.Equal(t, "done done refused", v.states())
-	assert.Contains(t, v.last().Text, "I have finished")
+	tab := c.start(p, refusal(mail))
+	tab.awaitEvent(`"I `)
+	for _, text := range []string{"red", "green", "blue"} { // during the final answer
+		c.add(p, input{"message", text, text})
+	}
+	tab.close()
+	var v view
+	eventually(t, "the follow-ups have an answer", func() bool {
+		v, _ = c.read(p)
+		return len(v.calls()) > 3
+	})
+	assert.Regexp(t, "^done done refused", v.states())
+	assert.Regexp(t, "I have finished.*I have read “red”. I have read “green”. I have read “blue”.", fmt.Sprint(v.Chat.Turns))
 	assert.Equal(t, 1, strings.Count(p.Output(), "created a ticket: The printer is broken"))
 	assert.NotRegexp(t, "WARN|ERROR|panic|cannot", p.Output())
 }
@@ -64,6 +75,14 @@ func TestCopyRunsWithoutTheDemo(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "myagent")
 	startShell(t, strings.ReplaceAll(shellBlock(t, "rm demo.go"), "../myagent", dir)+"echo the copy is built", "the copy is built")
 	binary := filepath.Join(dir, "myagent")
+
+	files, err := filepath.Glob(filepath.Join(dir, "*.go"))
+	require.NoError(t, err)
+	lines := 0
+	for _, file := range files {
+		lines += strings.Count(readFile(t, file), "\n")
+	}
+	assert.LessOrEqual(t, lines, 750, "lines of Go that a reader owns")
 
 	cmd := exec.Command(binary)
 	cmd.Env = []string{"ADDR=127.0.0.1:0"}

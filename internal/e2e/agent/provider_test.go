@@ -1,0 +1,316 @@
+package agent_test
+
+import (
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/reqlock/reqlock/internal/testkit/proctest"
+	"github.com/reqlock/reqlock/internal/testkit/redistest"
+	"github.com/reqlock/reqlock/internal/testkit/sitetest"
+)
+
+const (
+	gpt    = "gpt-6-luna"
+	claude = "claude-sonnet-5-6"
+)
+
+// adapted takes the system prompt from a variable, and adds a tool with unusual arguments.
+var adapted = []string{
+	"\tinstructions    = \"\"", "\t_ = 0",
+	"var limits =", `var instructions = getenv("INSTRUCTIONS"); var limits =`,
+	"Tools: tools,", `Tools: append(tools, agent.NewTool("book", "Books a room.",
+		func(_ context.Context, _ agent.CallInfo, a struct{ At time.Time; Guests []string; Floor *int }) (string, error) {
+			return fmt.Sprint(a.At.Year(), a.Guests, *a.Floor), nil
+		}).ReadOnly()),`,
+}
+
+// toAnthropic has the steps of the README.
+var toAnthropic = []string{
+	"newOpenAI(cfg, newModelClient())", "claude.New(newModelClient(), instructions, maxAnswerTokens)",
+	`"github.com/reqlock/reqlock/browser"`, `"github.com/reqlock/reqlock/browser"; "github.com/reqlock/reqlock/examples/agent/claude"`,
+}
+
+// A deployment is Ann's chat on one pod, whose model can change.
+type deployment struct {
+	*chat
+	pod    *pod
+	vendor *vendor
+}
+
+func newDeployment(t *testing.T) *deployment {
+	t.Parallel()
+	return &deployment{chat: newSiteOf(t, "").chat("ann"), vendor: startVendor(t)}
+}
+
+// deploy replaces the pod.
+func (d *deployment) deploy(model string, env ...string) *deployment {
+	if d.pod != nil {
+		d.pod.Terminate()
+		require.Zero(d.t, d.pod.ExitCode())
+	}
+	changes := adapted
+	if model == claude {
+		changes = slices.Concat(adapted, toAnthropic)
+	}
+
+	cmd := exec.Command(build(d.t, changes...))
+	d.pod = &pod{addr: redistest.FreeAddr(d.t)}
+	cmd.Env = []string{"ADDR=" + d.pod.addr, "REDIS_ADDR=" + d.redisAddr, "TOOLS_URL=" + d.mock.url + "/0", "GORACE=atexit_sleep_ms=0"}
+	if model == claude {
+		cmd.Env = append(cmd.Env, "ANTHROPIC_API_KEY=key", "ANTHROPIC_BASE_URL="+d.vendor.url)
+	} else {
+		cmd.Env = append(cmd.Env, "OPENAI_MODEL="+model, "OPENAI_BASE_URL="+d.vendor.url)
+	}
+	if d.database != nil {
+		cmd.Env = append(cmd.Env, "DATABASE_URL="+d.database.String())
+	}
+	cmd.Env = append(cmd.Env, env...)
+	d.pod.Process = proctest.Start(d.t, cmd)
+	d.pod.WaitFor("serving on")
+	d.pods = []*pod{d.pod}
+	return d
+}
+
+func (d *deployment) say(label, plan string) view { return d.do(d.pod, d.message(label, plan)) }
+
+// answers requires a final answer with this text.
+func (d *deployment) answers(v view, text string) {
+	d.t.Helper()
+	require.Equal(d.t, text, v.last().Text, "%s\n%s", v.last().Note, d.pod.Output())
+}
+
+func forBothAPIs(t *testing.T, test func(t *testing.T, d *deployment, model string)) {
+	t.Parallel()
+	for _, model := range []string{gpt, claude} {
+		t.Run(model, func(t *testing.T) { test(t, newDeployment(t), model) })
+	}
+}
+
+func TestProviderServesTheMainStory(t *testing.T) {
+	t.Parallel()
+	for _, row := range []struct {
+		model, state string // state is what each of the four earlier answers must contain
+		postgres     bool
+	}{
+		{gpt, `"step `, false},
+		{gpt, `"step `, true},
+		{claude, `"redacted_thinking"`, false},
+		{claude, `"redacted_thinking"`, true},
+		{"deepseek-v4-pro", "thinks", false},
+		{"kimi-k2.6", "thinks", false},
+		{"gemini-3.1-pro-preview", "previewstep", false},
+		{"anthropic/claude-opus-5", "reasoning.encrypted", false},
+		{"mistral-medium-latest", `"step `, false},
+	} {
+		t.Run(row.model, func(t *testing.T) {
+			d := newDeployment(t)
+			if row.postgres {
+				d.usePostgres()
+			}
+			d.deploy(row.model, "INSTRUCTIONS=Be brief.")
+
+			mail := d.say("a", "search+search ticket mail mail").awaiting()
+			require.NotEmpty(t, mail.ID, d.pod.Output())
+			v := d.do(d.pod, approval(d.do(d.pod, refusal(mail)).awaiting()))
+			d.answers(v, "step 4")
+			assert.Equal(t, "done done done refused done", v.states())
+			assert.Equal(t, counts{"search": 2, "ticket": 1, "mail": 1}, d.counts())
+			assert.Equal(t, 4, strings.Count(d.vendor.lastRequest(), row.state))
+			assert.Contains(t, d.vendor.lastRequest(), "Be brief.")
+
+			d.say("b", "mail")
+			d.do(d.pod, stop("s")) // A message then follows a tool's result.
+			d.answers(d.say("c", ""), "step 0")
+			_, dropped := d.vendor.seen()
+			assert.Zero(t, dropped)
+			assert.NotRegexp(t, "ERROR|model call has failed|not charged", d.pod.Output())
+		})
+	}
+}
+
+func TestProviderChangesDuringAnApproval(t *testing.T) {
+	d := newDeployment(t).deploy(gpt)
+	for i, model := range []string{"deepseek-v4-pro", "kimi-k2.6", "gemini-3.1-pro-preview", "gemini-3-flash", "anthropic/claude-opus-5", claude, "mistral-medium-latest"} {
+		mail := d.say(string(rune('a'+i)), "mail").awaiting()
+		d.deploy(model)
+		d.answers(d.do(d.pod, approval(mail)), "step 1")
+	}
+}
+
+func TestProviderStateStaysWithItsServer(t *testing.T) {
+	d := newDeployment(t).deploy("deepseek-v4-pro")
+	d.say("a", "search")
+
+	d.vendor = startVendor(t)
+	d.answers(d.deploy("deepseek-v4-pro").say("b", ""), "step 0")
+	assert.NotContains(t, d.vendor.lastRequest(), "thinks")
+}
+
+func TestProviderAcceptsANewSystemPrompt(t *testing.T) {
+	d := newDeployment(t).deploy(claude)
+	mail := d.say("a", "search mail").awaiting()
+
+	d.deploy(claude, "INSTRUCTIONS=Be brief.")
+	d.answers(d.do(d.pod, approval(mail)), "step 2")
+	_, dropped := d.vendor.seen()
+	assert.Equal(t, 2, dropped)
+}
+
+func TestProviderRunsNoCallThatIsCutOff(t *testing.T) {
+	forBothAPIs(t, func(t *testing.T, d *deployment, model string) {
+		call := callDelta(object{"index": 0, "id": "1", "function": object{"name": "clock"}})
+		streams := [][]object{{call}, {call, finish("error", 1)}, {call, finish("abort", 1)}, {call, finish("length", 1)}, {call, finish("tool_calls", 8000)}}
+		if model == claude {
+			block := []object{{"type": "tool_use", "id": "toolu_1", "name": "clock", "input": object{}}}
+			streams = [][]object{messageEvents("", block)[:3], messageEvents("max_tokens", block), messageEvents("pause_turn", block)}
+		}
+		d.deploy(model)
+
+		for i, events := range streams {
+			d.vendor.failNext(stream(events...))
+			v := d.say(string(rune('a'+i)), "")
+			assert.Empty(t, v.calls())
+			assert.Regexp(t, "cut off|has failed", v.last().Note)
+		}
+		assert.Equal(t, len(streams), d.vendor.count())
+		d.answers(d.say("z", ""), "step 0")
+	})
+}
+
+func TestProviderSendsParallelCallsWithOneIndex(t *testing.T) {
+	d := newDeployment(t).deploy("gemini-3-flash")
+	book := func(id, guest string) object {
+		arguments := `{"At":"2027-01-02T10:00:00Z","Guests":["` + guest + `"],"Floor":3}`
+		return callDelta(object{"index": 0, "id": id, "function": object{"name": "book", "arguments": arguments}})
+	}
+	d.vendor.failNext(stream(book("1", "Bob"), book("2", "Eve"), finish("stop", 1)))
+
+	v := d.say("a", "")
+	d.answers(v, "step 1")
+	require.Equal(t, "done done", v.states())
+	assert.Equal(t, "2027 [Eve] 3", v.calls()[1].Result)
+}
+
+func TestProviderRejectsAPrompt(t *testing.T) {
+	forBothAPIs(t, func(t *testing.T, d *deployment, model string) {
+		overflow := "This model's maximum context length is 128000 tokens."
+		filter := refuse(http.StatusBadRequest, "content_filter", "The prompt triggered the content management policy.")
+		if model == claude {
+			overflow, filter = "prompt is too long: 210000 tokens > 200000 maximum", stream(messageEvents("refusal")...)
+		}
+		d.deploy(model).say("old", "search")
+		d.say("recent", "search")
+
+		d.vendor.failNext(refuse(http.StatusBadRequest, "invalid_request_error", overflow))
+		assert.Contains(t, d.say("a", "").last().Note, "too long")
+		d.answers(d.say("b", ""), "step 0")
+		assert.NotContains(t, d.vendor.lastRequest(), "ann/old")
+		d.pod.WaitFor(overflow[:20])
+
+		d.vendor.failNext(filter)
+		assert.Contains(t, d.say("rude", "").last().Note, "rejected")
+		d.answers(d.say("c", ""), "step 0")
+		assert.NotContains(t, d.vendor.lastRequest(), "ann/rude")
+		assert.Contains(t, d.vendor.lastRequest(), "ann/b")
+	})
+}
+
+func TestProviderIsAskedAgainAfterAnOverload(t *testing.T) {
+	forBothAPIs(t, func(t *testing.T, d *deployment, model string) {
+		overloaded := stream(delta(object{"content": "half"}), errorEvent("server_error", "The server had an error."))
+		if model == claude {
+			overloaded = stream(messageEvents("")[0], errorEvent("overloaded_error", "Overloaded"))
+		}
+		d.vendor.failNext(overloaded)
+		d.answers(d.deploy(model).say("a", ""), "step 0")
+
+		d.vendor.failNext(refuse(http.StatusTooManyRequests, "rate_limit_error", "Slow down."))
+		d.answers(d.say("b", ""), "step 0")
+		assert.Equal(t, 4, d.vendor.count())
+		assert.Equal(t, 2, strings.Count(d.pod.Output(), "again=true"), "The agent repeats the calls, and not the SDK.")
+	})
+}
+
+func TestProviderIsAskedAgainAfterARefusedConnection(t *testing.T) {
+	forBothAPIs(t, func(t *testing.T, d *deployment, model string) {
+		addr := redistest.FreeAddr(t)
+		d.vendor.url = "http://" + addr
+		tab := d.start(d.deploy(model).pod, d.message("a", ""))
+		d.pod.WaitFor("connection refused")
+
+		listener, err := net.Listen("tcp", addr)
+		require.NoError(t, err)
+		server := &httptest.Server{Listener: listener, Config: &http.Server{Handler: d.vendor}}
+		server.Start()
+		t.Cleanup(server.Close)
+		d.answers(tab.wait(), "step 0")
+		assert.Equal(t, 1, d.vendor.count())
+	})
+}
+
+func TestProviderIsNotAskedAgainIfItMayHaveBilled(t *testing.T) {
+	forBothAPIs(t, func(t *testing.T, d *deployment, model string) {
+		d.deploy(model)
+		for i, fault := range []http.HandlerFunc{
+			func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) },
+			refuse(http.StatusGatewayTimeout, "server_error", "Timeout"),
+			refuse(524, "", "A timeout occurred"),
+			refuse(http.StatusTooManyRequests, "insufficient_quota", "You exceeded your current quota."),
+		} {
+			d.vendor.failNext(fault)
+			assert.Contains(t, d.say(string(rune('a'+i)), "").last().Note, "has failed")
+			assert.Equal(t, i+1, d.vendor.count())
+		}
+	})
+}
+
+func TestProviderIsChargedToTheUser(t *testing.T) {
+	forBothAPIs(t, func(t *testing.T, d *deployment, model string) {
+		events := []object{delta(object{"content": "long"}), finish("stop", 3_000_000)}
+		if model == claude {
+			events = messageEvents("end_turn", []object{{"type": "text", "text": "long"}})
+			events[len(events)-2]["usage"] = object{"output_tokens": 3_000_000}
+		}
+		d.vendor.failNext(stream(events...))
+		d.deploy(model).say("a", "")
+
+		assert.Contains(t, d.say("b", "").last().Note, "Your budget is too low")
+		assert.Equal(t, 1, d.vendor.count())
+	})
+}
+
+func TestProviderServesALongChat(t *testing.T) {
+	d := newDeployment(t).deploy(gpt)
+	call := callDelta(object{"index": 0, "id": "1", "function": object{"name": "clock"}})
+	d.vendor.failNext(stream(call, finish("tool_calls", 20)), stream(call, finish("tool_calls", 20))) // 75,000 tokens each
+
+	d.answers(d.say("a", ""), "step 2")
+	assert.Equal(t, http.StatusOK, sitetest.Post(client, "http://"+d.pod.addr+"/healthz", sitetest.Method(http.MethodGet)).StatusCode)
+}
+
+func TestDatabaseErrorsHideThePassword(t *testing.T) {
+	d := newDeployment(t)
+	addr := redistest.FreeAddr(t)
+	for _, url := range []string{
+		"postgres://ann:hunter2@" + addr + "/chats",
+		"postgres://ann:hunter2%zz@" + addr + "/chats",
+		"postgres://" + addr + "/hunter2@" + addr + "/chats",
+		"postgres://" + addr + "/chats?password=hunter2&sslmode=wrong",
+		"host=127.0.0.1 port=wrong password = hunter2",
+	} {
+		cmd := exec.Command(build(t, adapted...))
+		cmd.Env = []string{"REDIS_ADDR=" + d.redisAddr, "OPENAI_BASE_URL=" + d.vendor.url, "DATABASE_URL=" + url}
+		p := proctest.Start(t, cmd)
+		assert.Equal(t, 1, p.ExitCode())
+		assert.Contains(t, p.Output(), "connect")
+		assert.NotContains(t, p.Output(), "hunter2")
+	}
+}
