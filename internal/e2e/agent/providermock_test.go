@@ -272,7 +272,7 @@ func signature(body gjson.Result, n int) string {
 func (v *vendor) checkMessages(body gjson.Result, header http.Header) string {
 	behavior := body.Get("thinking.block_binding.prefix_mismatch_behavior").Str
 	switch {
-	case header.Get("X-Api-Key") == "" || header.Get("Anthropic-Version") == "" || body.Get("max_tokens").Int() == 0:
+	case header.Get("X-Api-Key")+header.Get("Authorization") == "" || header.Get("Anthropic-Version") == "" || body.Get("max_tokens").Int() == 0:
 		return "a required header or field is missing"
 	case behavior != "" && !strings.Contains(header.Get("Anthropic-Beta"), "thinking-binding-controls-2026-08-01"):
 		return "block_binding: Extra inputs are not permitted"
