@@ -28,6 +28,8 @@ var (
 	noCreditReason   = regexp.MustCompile(`insufficient_quota|exceeded_current_quota`)
 )
 
+var errServer = errors.New("server error")
+
 // newModelClient returns a client that charges each call, and returns each failure as an *agent.ModelError.
 func newModelClient() *http.Client {
 	// Without pings, all calls would keep using a dead HTTP/2 connection.
@@ -56,7 +58,12 @@ func (c classifier) RoundTrip(r *http.Request) (*http.Response, error) {
 	failure := classify(resp.StatusCode, fmt.Errorf("%s: %s", resp.Status, reason))
 	seconds, _ := strconv.Atoi(resp.Header.Get("Retry-After"))
 	failure.RetryAfter = time.Duration(seconds) * time.Second
-	failure.Temporary = failure.Temporary && resp.Header.Get("X-Should-Retry") != "false"
+	switch {
+	case resp.Header.Get("X-Should-Retry") == "false":
+		failure.Temporary = false
+	case resp.StatusCode == 500, resp.StatusCode == 502:
+		failure.Err = fmt.Errorf("%w: %w", errServer, failure.Err)
+	}
 	return nil, failure
 }
 
@@ -65,7 +72,7 @@ func classify(status int, err error) *agent.ModelError {
 	switch reason := err.Error(); {
 	case status == 413, status <= 400 && overflowReason.MatchString(reason):
 		return &agent.ModelError{Err: err, Code: codeOverflow, Note: "This chat is too long for the model. Send a message to continue without its older half."}
-	case status == 429, status == 500, status == 502, status == 503, status == 529, status == 200 && overloadedReason.MatchString(reason):
+	case status == 429, status == 503, status == 529, status == 200 && overloadedReason.MatchString(reason):
 		return &agent.ModelError{Err: err, Temporary: !noCreditReason.MatchString(reason)}
 	case status < 500 && filterReason.MatchString(reason):
 		return &agent.ModelError{Err: err, Code: codeFiltered, Note: "The model has rejected the latest text. Send another message to continue without it."}

@@ -18,17 +18,19 @@ import (
 )
 
 var (
-	needsCompletionTokens = regexp.MustCompile(`^(openai/|ft:)?(gpt-|o)\d`)       // Other servers can ignore max_completion_tokens.
-	needsNoReasoning      = regexp.MustCompile(`^gpt-(5\.[6-9]|[6-9])`)           // These models refuse tools in this API while they reason.
-	needsReasoning        = regexp.MustCompile(`^(deepseek|kimi)-`)               // These refuse an answer without its reasoning.
-	needsSignature        = regexp.MustCompile(`^(google/|models/)?gemini-[^12]`) // These refuse a call without its signature.
-	nullableType          = regexp.MustCompile(`"type":\["null",("\w+")\]`)       // Gemini refuses this type of a slice or a pointer.
+	needsCompletionTokens = regexp.MustCompile(`^(openai/|ft:)?(gpt-|o)\d`)             // Other servers can ignore max_completion_tokens.
+	needsNoReasoning      = regexp.MustCompile(`^gpt-(5\.[6-9]|[6-9])`)                 // These models refuse tools in this API while they reason.
+	needsReasoning        = regexp.MustCompile(`^(deepseek|kimi)-`)                     // These refuse an answer without its reasoning.
+	needsSignature        = regexp.MustCompile(`^(google/|models/)?gemini-[^12]`)       // These refuse a call without its signature.
+	thinks                = regexp.MustCompile(`deepseek|kimi|gemini|claude|magistral`) // Their thoughts would use up maxAnswerTokens.
+	nullableType          = regexp.MustCompile(`"type":\["null",("\w+")\]`)             // Gemini refuses this type of a slice or a pointer.
 )
 
 // An openAI is the provider for OpenAI's Chat Completions, and for servers that have the same API.
 type openAI struct {
 	client    openai.Client
 	url, name string
+	maxTokens int64 // for one call
 }
 
 func newOpenAI(cfg config, client *http.Client) (*openAI, error) {
@@ -41,7 +43,11 @@ func newOpenAI(cfg config, client *http.Client) (*openAI, error) {
 	}
 
 	sdk := openai.NewClient(option.WithAPIKey(cfg.modelKey), option.WithBaseURL(baseURL), option.WithHTTPClient(client), option.WithMaxRetries(0))
-	return &openAI{client: sdk, url: baseURL, name: cfg.modelName}, nil
+	o := &openAI{client: sdk, url: baseURL, name: cfg.modelName, maxTokens: maxAnswerTokens}
+	if thinks.MatchString(o.name) {
+		o.maxTokens = maxThinkingTokens
+	}
+	return o, nil
 }
 
 func (o *openAI) ID() string { return "openai " + o.url + " " + o.name }
@@ -56,16 +62,16 @@ func (o *openAI) Ask(ctx context.Context, p *agent.Prompt) (*agent.Answer, error
 	if d.finishReason == "" {
 		return nil, cmp.Or(stream.Err(), io.ErrUnexpectedEOF)
 	}
-	return d.finish(), nil
+	return d.finish(o.maxTokens), nil
 }
 
 func (o *openAI) params(prompt *agent.Prompt) openai.ChatCompletionNewParams {
 	p := openai.ChatCompletionNewParams{Model: o.name, Messages: o.messages(prompt.Turns)}
 	p.StreamOptions.IncludeUsage = openai.Bool(true)
 	if needsCompletionTokens.MatchString(o.name) {
-		p.MaxCompletionTokens = openai.Int(maxAnswerTokens)
+		p.MaxCompletionTokens = openai.Int(o.maxTokens)
 	} else {
-		p.MaxTokens = openai.Int(maxAnswerTokens)
+		p.MaxTokens = openai.Int(o.maxTokens)
 	}
 	if needsNoReasoning.MatchString(o.name) {
 		p.ReasoningEffort = openai.ReasoningEffortNone
@@ -230,9 +236,9 @@ func (d *draft) addCall(part openai.ChatCompletionChunkChoiceDeltaToolCall) {
 }
 
 // finish also counts the tokens, because OpenRouter ends a call that is cut off with "tool_calls".
-func (d *draft) finish() *agent.Answer {
+func (d *draft) finish(maxTokens int64) *agent.Answer {
 	completeEnds := []string{"stop", "tool_calls", "eos", "eos_token", "stop_sequence"} // Providers have many names for the others.
-	if !slices.Contains(completeEnds, d.finishReason) || d.outputTokens == maxAnswerTokens {
+	if !slices.Contains(completeEnds, d.finishReason) || d.outputTokens == maxTokens {
 		d.answer.Note = "The model's answer was cut off."
 		d.answer.Calls = nil // They can be incomplete.
 	}

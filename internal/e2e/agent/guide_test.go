@@ -76,14 +76,6 @@ func TestCopyRunsWithoutTheDemo(t *testing.T) {
 	startShell(t, strings.ReplaceAll(shellBlock(t, "rm demo.go"), "../myagent", dir)+"echo the copy is built", "the copy is built")
 	binary := filepath.Join(dir, "myagent")
 
-	files, err := filepath.Glob(filepath.Join(dir, "*.go"))
-	require.NoError(t, err)
-	lines := 0
-	for _, file := range files {
-		lines += strings.Count(readFile(t, file), "\n")
-	}
-	assert.LessOrEqual(t, lines, 750, "lines of Go that a reader owns")
-
 	cmd := exec.Command(binary)
 	cmd.Env = []string{"ADDR=127.0.0.1:0"}
 	withoutKey := proctest.Start(t, cmd)

@@ -24,7 +24,7 @@ const (
 
 // adapted takes the system prompt from a variable, and adds a tool with unusual arguments.
 var adapted = []string{
-	"\tinstructions    = \"\"", "\t_ = 0",
+	"\tinstructions      = \"\"", "\t_ = 0",
 	"var limits =", `var instructions = getenv("INSTRUCTIONS"); var limits =`,
 	"Tools: tools,", `Tools: append(tools, agent.NewTool("book", "Books a room.",
 		func(_ context.Context, _ agent.CallInfo, a struct{ At time.Time; Guests []string; Floor *int }) (string, error) {
@@ -34,7 +34,7 @@ var adapted = []string{
 
 // toAnthropic has the steps of the README.
 var toAnthropic = []string{
-	"newOpenAI(cfg, newModelClient())", "claude.New(newModelClient(), instructions, maxAnswerTokens)",
+	"newOpenAI(cfg, newModelClient())", "claude.New(newModelClient(), instructions, maxThinkingTokens)",
 	`"github.com/reqlock/reqlock/browser"`, `"github.com/reqlock/reqlock/browser"; "github.com/reqlock/reqlock/examples/agent/claude"`,
 }
 
@@ -65,7 +65,7 @@ func (d *deployment) deploy(model string, env ...string) *deployment {
 	d.pod = &pod{addr: redistest.FreeAddr(d.t)}
 	cmd.Env = []string{"ADDR=" + d.pod.addr, "REDIS_ADDR=" + d.redisAddr, "TOOLS_URL=" + d.mock.url + "/0", "GORACE=atexit_sleep_ms=0"}
 	if model == claude {
-		cmd.Env = append(cmd.Env, "ANTHROPIC_API_KEY=key", "ANTHROPIC_BASE_URL="+d.vendor.url)
+		cmd.Env = append(cmd.Env, "ANTHROPIC_API_KEY=key\r", `ANTHROPIC_BASE_URL="`+d.vendor.url+`"`) // as from an env file
 	} else {
 		cmd.Env = append(cmd.Env, "OPENAI_MODEL="+model, "OPENAI_BASE_URL="+d.vendor.url)
 	}
@@ -167,7 +167,7 @@ func TestProviderAcceptsANewSystemPrompt(t *testing.T) {
 func TestProviderRunsNoCallThatIsCutOff(t *testing.T) {
 	forBothAPIs(t, func(t *testing.T, d *deployment, model string) {
 		call := callDelta(object{"index": 0, "id": "1", "function": object{"name": "clock"}})
-		streams := [][]object{{call}, {call, finish("error", 1)}, {call, finish("abort", 1)}, {call, finish("length", 1)}, {call, finish("tool_calls", 8000)}}
+		streams := [][]object{{call}, {call, finish("error", 1)}, {call, finish("abort", 1)}, {call, finish("length", 1)}, {call, finish("tool_calls", 2000)}}
 		if model == claude {
 			block := []object{{"type": "tool_use", "id": "toolu_1", "name": "clock", "input": object{}}}
 			streams = [][]object{messageEvents("", block)[:3], messageEvents("max_tokens", block), messageEvents("pause_turn", block)}
@@ -270,6 +270,16 @@ func TestProviderIsNotAskedAgainIfItMayHaveBilled(t *testing.T) {
 			assert.Equal(t, i+1, d.vendor.count())
 		}
 	})
+}
+
+func TestProviderIsAskedThreeTimesAfterServerErrors(t *testing.T) {
+	d := newDeployment(t).deploy(gpt)
+	badGateway := refuse(http.StatusBadGateway, "server_error", "Bad gateway")
+	d.vendor.failNext(badGateway, badGateway, badGateway, badGateway)
+
+	assert.Contains(t, d.say("a", "").last().Note, "has failed")
+	assert.Equal(t, 3, d.vendor.count())
+	d.answers(d.say("b", ""), "step 0")
 }
 
 func TestProviderIsChargedToTheUser(t *testing.T) {
