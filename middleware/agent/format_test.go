@@ -47,7 +47,7 @@ func everyKind(t *testing.T, locks lock.Locker, log *agent.Log, onRest func(cont
 
 	p.send("m1", "<b> refund mail mail")
 	settle()
-	require.NoError(t, p.Decide(t.Context(), ann, agent.Decision{Call: p.read().Awaiting.ID, Approve: true, By: "clerk"}))
+	require.NoError(t, p.Decide(t.Context(), ann, agent.Decision{CallID: p.read().Awaiting.ID, Approve: true, By: "clerk"}))
 	settle()
 	p.post(`{"kind":"refuse","id":"` + p.read().Awaiting.ID + `"}`)
 	p.stop("s1", "m1")

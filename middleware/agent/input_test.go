@@ -30,12 +30,12 @@ func TestRetriesOfAnInputActOnce(t *testing.T) {
 		assert.Equal(t, "id_reused", codeOf(b.Send(t.Context(), ann, agent.Message{ID: "1", Text: "another text"})))
 
 		calls := callsOf(a.wait())
-		assert.Equal(t, "not_awaited", codeOf(a.Decide(t.Context(), ann, agent.Decision{Call: calls[1].ID, Approve: true})))
+		assert.Equal(t, "not_awaited", codeOf(a.Decide(t.Context(), ann, agent.Decision{CallID: calls[1].ID, Approve: true})))
 		for _, p := range []pod{a, b} {
-			require.NoError(t, p.Decide(t.Context(), ann, agent.Decision{Call: calls[0].ID, Approve: true}))
+			require.NoError(t, p.Decide(t.Context(), ann, agent.Decision{CallID: calls[0].ID, Approve: true}))
 			assert.Equal(t, "mail mail | ok [done] [approval]", story(p.wait()))
 		}
-		assert.Equal(t, "decided", codeOf(b.Decide(t.Context(), ann, agent.Decision{Call: calls[0].ID})))
+		assert.Equal(t, "decided", codeOf(b.Decide(t.Context(), ann, agent.Decision{CallID: calls[0].ID})))
 		assert.Len(t, mails.all(), 1)
 	})
 }
@@ -71,7 +71,7 @@ func TestMessageAtTheEndOfARunIsAnsweredImmediately(t *testing.T) {
 func TestLimitsRejectOnlyMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mails effects
-		p := start(t, memlock.New(), agent.Config{Model: obey, MaxMessage: 3000, MaxChatSize: 12_000, Tools: []agent.Tool{mails.tool("mail", 0, nil)}})
+		p := start(t, memlock.New(), agent.Config{Model: obey, MaxMessageLength: 3000, MaxChatSize: 12_000, Tools: []agent.Tool{mails.tool("mail", 0, nil)}})
 		send := func(id, text string) string {
 			return codeOf(p.Send(t.Context(), ann, agent.Message{ID: id, Text: text}))
 		}
@@ -133,7 +133,7 @@ func TestUsersCannotReachEachOthersChats(t *testing.T) {
 		call := p.wait().Awaiting.ID
 
 		bob := agent.Ref{User: "bob", ID: ann.ID}
-		assert.Equal(t, "not_awaited", codeOf(p.Decide(t.Context(), bob, agent.Decision{Call: call, Approve: true})))
+		assert.Equal(t, "not_awaited", codeOf(p.Decide(t.Context(), bob, agent.Decision{CallID: call, Approve: true})))
 		require.NoError(t, p.Stop(t.Context(), bob, agent.Stop{ID: "s"}))
 		require.NoError(t, p.Delete(t.Context(), bob))
 		assert.Equal(t, "mail | ok [approval]", story(p.wait()))
@@ -148,13 +148,13 @@ func TestOnlyDecideApprovesAStaffTool(t *testing.T) {
 		calls := callsOf(p.wait())
 
 		assert.Regexp(t, `^403 .*"staff_only"`, p.post(`{"kind":"approve","id":"`+calls[0].ID+`"}`))
-		require.NoError(t, p.Decide(t.Context(), ann, agent.Decision{Call: calls[0].ID, Approve: true, By: "clerk-7"}))
+		require.NoError(t, p.Decide(t.Context(), ann, agent.Decision{CallID: calls[0].ID, Approve: true, By: "clerk-7"}))
 		decided := time.Now().UTC()
 		p.decide(false)
 		assert.Equal(t, "204 ", p.post(`{"kind":"refuse","id":"`+calls[2].ID+`"}`))
 
 		calls = callsOf(p.wait())
-		assert.Equal(t, &agent.Decision{Call: calls[0].ID, Approve: true, By: "clerk-7", Time: decided}, calls[0].Decision)
+		assert.Equal(t, &agent.Decision{CallID: calls[0].ID, Approve: true, By: "clerk-7", Time: decided}, calls[0].Decision)
 		assert.Equal(t, "Not run: the staff has refused.", calls[1].Result)
 		assert.Equal(t, "ann", calls[2].Decision.By)
 		assert.NotContains(t, p.get("/chats/1"), "clerk-7")

@@ -53,15 +53,15 @@ var errNothingToStop = errors.New("the Stop can never end any work")
 
 // addStop also stores a Stop that ends nothing, if its retry could end later work.
 func (a *Agent) addStop(ctx context.Context, ref Ref, stop Stop) error {
-	if stop.LastMessage != "" && !isValidID(stop.LastMessage) {
+	if stop.LastMessageID != "" && !isValidID(stop.LastMessageID) {
 		return invalid(`The "lastMessage" must be the ID of a message.`)
 	}
 
 	isNew := false
-	input := entry{ID: stopPrefix + stop.ID, Kind: kindStop, Message: stop.LastMessage}
+	input := entry{ID: stopPrefix + stop.ID, Kind: kindStop, Message: stop.LastMessageID}
 	s, err := a.addInput(ctx, ref, stop.ID, input, func(s *state) error {
 		isNew = true
-		_, sparesLaterMessages := s.entries[messagePrefix+stop.LastMessage]
+		_, sparesLaterMessages := s.entries[messagePrefix+stop.LastMessageID]
 		if !s.canStop(input) && (sparesLaterMessages || s.size >= a.config.MaxChatSize) {
 			return errNothingToStop
 		}

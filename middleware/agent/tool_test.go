@@ -199,7 +199,7 @@ func TestResultCanExceedTheSizeOfARecord(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		page := strings.Repeat("<p>", 100_000)
 		export := agent.NewTool("export", "", func(context.Context, agent.CallInfo, struct{}) (string, error) { return page, nil })
-		p := start(t, memlock.New(), agent.Config{Model: obey, MaxResult: 1 << 20, Tools: []agent.Tool{export.WithoutApproval()}})
+		p := start(t, memlock.New(), agent.Config{Model: obey, MaxResultSize: 1 << 20, Tools: []agent.Tool{export.WithoutApproval()}})
 
 		p.send("1", "export")
 		time.Sleep(time.Minute)

@@ -57,11 +57,10 @@ type Stop struct {
 	// ID is like that of a Message. Each Stop needs a new one, because a retry must not end later work.
 	ID string
 
-	// LastMessage is optional. It is the ID of the last message that the sender knows, including its own.
-	// The Stop then spares the messages that were stored later, and it does nothing if the model has
-	// received one of them. If the named message has not arrived yet, the Stop spares
-	// none, and that message will be rejected.
-	LastMessage string
+	// LastMessageID is optional. It names the last message that the sender knows, including its own. The
+	// Stop then spares the messages that were stored later, and it does nothing if the model has received
+	// one of them. If the named message has not arrived yet, the Stop spares none, and that message will be rejected.
+	LastMessageID string
 
 	Time time.Time // set by the Agent
 }
@@ -112,7 +111,7 @@ const (
 
 // A Decision approves or refuses the call that a chat awaits; see [Chat.Awaiting].
 type Decision struct {
-	Call    string `json:"callID"`
+	CallID  string `json:"callID"`
 	Approve bool   `json:"approve"`
 
 	// By names the person who decides, for your records. It has up to 1000 bytes, and pages do not get it.
@@ -167,7 +166,7 @@ func (s *state) exportTurn(e entry) Turn {
 	case kindMessage:
 		return &Message{ID: e.messageID(), Text: e.Text, Time: e.time}
 	case kindStop:
-		return &Stop{ID: strings.TrimPrefix(e.ID, stopPrefix), LastMessage: e.Message, Time: e.time}
+		return &Stop{ID: strings.TrimPrefix(e.ID, stopPrefix), LastMessageID: e.Message, Time: e.time}
 	case kindFailure:
 		return &Failure{ID: e.ID, Note: e.Note, Code: e.Code, Time: e.time}
 	}
@@ -182,7 +181,7 @@ func (s *state) exportTurn(e entry) Turn {
 func (s *state) exportCall(c call) Call {
 	exported := Call{ID: c.ID, Name: c.Name, Arguments: c.Arguments, State: c.State, Result: c.Result, Staff: c.Staff}
 	if d := c.decision; d != nil {
-		exported.Decision = &Decision{Call: c.ID, Approve: d.Kind == kindApprove, By: d.By, Time: d.time}
+		exported.Decision = &Decision{CallID: c.ID, Approve: d.Kind == kindApprove, By: d.By, Time: d.time}
 		if !d.Direct {
 			exported.Decision.By = s.ref.User
 		}

@@ -96,7 +96,7 @@ func TestTwoPodsShareAChat(t *testing.T) {
 			assert.Equal(t, []string{ann.ID + " approval a mail"}, b.list())
 
 			// The chat does not wait for the hook, and the hook gets its rests in their order.
-			require.NoError(t, b.Decide(t.Context(), ann, agent.Decision{Call: waiting.Awaiting.ID, Approve: true}))
+			require.NoError(t, b.Decide(t.Context(), ann, agent.Decision{CallID: waiting.Awaiting.ID, Approve: true}))
 			idle := a.wait(ann)
 			require.Len(t, idle.Turns, 3)
 			assert.Equal(t, message.Text, idle.Turns[0].(*agent.Message).Text)
@@ -169,7 +169,7 @@ func TestChatsMoveToACluster(t *testing.T) {
 		assert.Equal(t, waiting, after.wait(ann))
 		assert.ErrorContains(t, after.Send(t.Context(), deleted, agent.Message{ID: "1", Text: "hi"}), "deleted")
 		assert.Len(t, after.wait(working).Turns, 2)
-		require.NoError(t, after.Decide(t.Context(), ann, agent.Decision{Call: waiting.Awaiting.ID, Approve: true}))
+		require.NoError(t, after.Decide(t.Context(), ann, agent.Decision{CallID: waiting.Awaiting.ID, Approve: true}))
 		after.wait(ann)
 		assert.Equal(t, []string{ann.ID + " idle mail", "working idle hi"}, after.list())
 		assert.EqualValues(t, 1, mails.Load())

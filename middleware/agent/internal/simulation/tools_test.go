@@ -56,8 +56,7 @@ type effect struct {
 	pod   *pod
 	start *change // the pod's latest start of the call
 
-	firstMessage string    // of the chat at that start
-	succeeded    time.Time // zero while the tool runs, and after an error
+	firstMessage string // of the chat at that start
 }
 
 // runTool acts first, and can fail afterwards.
@@ -74,7 +73,6 @@ func (s *simulation) runTool(p *pod, info agent.CallInfo, args arguments) (strin
 	err := errors.New("the provider's reply is lost")
 	dead := s.proceed(p, func() {
 		if !c.unlucky(8) {
-			e.succeeded = time.Now()
 			err = nil
 		}
 	})
@@ -161,16 +159,8 @@ func (s *simulation) excuseForRepetition(c *chat, first, second *effect) string 
 		return "the log has lost the whole chat, which has then begun with another message"
 	case unknown != nil && unknown.lossesBefore > first.start.lossesBefore:
 		return "another call has met the record of a lost call, and a person has approved the tool after that unknown outcome"
-	case first.job.tool.repeatable && !s.hasRecordedSuccess(first):
-		return "the log has lost a repeatable call that had no recorded result, and the model has reworded it"
 	}
 	return ""
-}
-
-// hasRecordedSuccess reports whether the Locker's store must have the result of a repeatable call. No pod restores that record.
-func (s *simulation) hasRecordedSuccess(e *effect) bool {
-	began := e.start.stored.Add(-time.Second)
-	return !e.succeeded.IsZero() && e.pod.reachedRedis(began, e.succeeded.Add(time.Second)) && !s.restartedSince(began)
 }
 
 func (s *simulation) checkApproval(c *chat, e *effect) {

@@ -144,7 +144,7 @@ func (s *simulation) decide(c *chat, d *decision) {
 			if !d.byStaff && (c.hasPage || d.call.Staff) {
 				return postInput(c, p, map[string]string{"kind": kind, "id": d.call.ID})
 			}
-			return replyOf(p.agent.Decide(context.Background(), c.ref, agent.Decision{Call: d.call.ID, Approve: d.approve}))
+			return replyOf(p.agent.Decide(context.Background(), c.ref, agent.Decision{CallID: d.call.ID, Approve: d.approve}))
 		},
 		onConfirm: func(r request) {
 			if d.confirmed.IsZero() {
@@ -176,7 +176,7 @@ func (s *simulation) stopChat(c *chat, _ *pod) {
 		if c.hasPage {
 			return postInput(c, p, map[string]string{"kind": "stop", "id": st.id, "lastMessage": last})
 		}
-		return replyOf(p.agent.Stop(context.Background(), c.ref, agent.Stop{ID: st.id, LastMessage: last}))
+		return replyOf(p.agent.Stop(context.Background(), c.ref, agent.Stop{ID: st.id, LastMessageID: last}))
 	}
 
 	s.submit(c, &st.input)
