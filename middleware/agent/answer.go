@@ -10,7 +10,7 @@ import (
 // minAnswerLimit is the size that the entry of an answer can always have.
 const minAnswerLimit = 1 << 20
 
-// entryOf returns the step that saves an answer. One answer cannot fill the chat, or exceed the cap on tool calls.
+// entryOf returns the step that saves an answer. It limits the size of the answer, and the number of its calls.
 func (r *run) entryOf(answer *Answer) entry {
 	e := entry{Kind: kindAnswer, Text: answer.Text, Note: answer.Note, Tokens: max(answer.Tokens, 0)}
 	if r.chat.requested+len(answer.Calls) > r.config.MaxToolCalls && len(answer.Calls) > 0 {

@@ -196,3 +196,15 @@ func TestStalledPageDoesNotBlockItsChatWithoutAResumeLog(t *testing.T) {
 		assert.Equal(t, "hi | ok", story(chat))
 	})
 }
+
+func TestShutdownDropsAStalledRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := start(t, memlock.New(), agent.Config{Model: obey})
+		conn, _ := net.Pipe()
+		time.AfterFunc(time.Minute, p.shutDown)
+
+		begin := time.Now()
+		p.Handler(keyfuncs.Const("ann")).ServeHTTP(stalledPage{conn, http.Header{}}, httptest.NewRequest(http.MethodGet, "/chats/1", nil))
+		assert.Equal(t, 65*time.Second, time.Since(begin))
+	})
+}

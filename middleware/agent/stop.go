@@ -39,7 +39,7 @@ func (a *Agent) Delete(ctx context.Context, chat Ref) error {
 	}
 	a.recordStopped(ctx, chat, s.queued)
 
-	deleteCtx, cancel := context.WithTimeout(ctx, storeTimeout)
+	deleteCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), storeTimeout) // as in write
 	defer cancel()
 	if err := a.store.Delete(deleteCtx, a.key(chat)); err != nil {
 		return storeError(err)

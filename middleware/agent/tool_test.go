@@ -306,3 +306,20 @@ func TestToolWithItsOwnSchemaGetsExactArguments(t *testing.T) {
 		assert.Equal(t, "limit", chat.Turns[2].(*agent.Failure).Code)
 	})
 }
+
+func TestAnotherSpellingDoesNotBypassAReplacedSchema(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		type args struct {
+			Cents int `json:"cents"`
+		}
+		tool := agent.NewTool("refund", "", func(_ context.Context, _ agent.CallInfo, a args) (string, error) { return fmt.Sprint(a.Cents), nil })
+		tool.Schema = []byte(`{"type":"object","properties":{"cents":{"maximum":100}}}`)
+		model := modelFunc(func(context.Context, *agent.Prompt) (*agent.Answer, error) {
+			return &agent.Answer{Calls: []agent.Call{{Name: "refund", Arguments: `{"cents":5,"Cents":999999}`}}}, nil
+		})
+		p := start(t, memlock.New(), agent.Config{Model: model, MaxModelCalls: 1, Tools: []agent.Tool{tool.WithoutApproval()}})
+
+		p.send("1", "go")
+		assert.Equal(t, "5", callsOf(p.wait())[0].Result)
+	})
+}

@@ -164,10 +164,13 @@ func botPoster(posts *once.Runner, post func(ctx context.Context, thread, text s
 		for _, turn := range rest.NewTurns {
 			switch turn := turn.(type) {
 			case *agent.Answer:
-				parts = append(parts, turn.Text+turn.Note)
+				parts = append(parts, turn.Text, turn.Note)
 			case *agent.Failure:
 				parts = append(parts, turn.Note)
 			}
+		}
+		if call := rest.Chat.Awaiting; call != nil && !call.Staff {
+			parts = append(parts, "May I run "+call.Name+" with "+call.Arguments+"?")
 		}
 		text := strings.TrimSpace(strings.Join(parts, "\n"))
 		if text == "" {

@@ -199,3 +199,18 @@ func TestBotRepeatsOnlyARefusedPost(t *testing.T) {
 		assert.Equal(t, []string{"1736500000.0002: re a", "1736500000.0002: re a", "1736500000.0002: re b"}, []string{<-attempts, <-attempts, <-attempts})
 	})
 }
+
+func TestBotAsksForAnApproval(t *testing.T) {
+	posts, err := once.New(memlock.New(), "posts", 24*time.Hour)
+	require.NoError(t, err)
+	var posted []string
+	onRest := botPoster(posts, func(_ context.Context, _, text string) error {
+		posted = append(posted, text)
+		return nil
+	})
+
+	for _, call := range []agent.Call{{Name: "send_mail", Arguments: "{}"}, {Name: "refund", Staff: true}} {
+		require.NoError(t, onRest(t.Context(), agent.Rest{Chat: &agent.Chat{Awaiting: &call}, IdempotencyKey: call.Name}))
+	}
+	assert.Equal(t, []string{"May I run send_mail with {}?"}, posted)
+}

@@ -18,7 +18,7 @@ import (
 func (s *store) transact(ctx context.Context, queue func(*pgx.Batch)) error {
 	var batch pgx.Batch
 	batch.Queue("BEGIN ISOLATION LEVEL READ COMMITTED") // stricter levels fail on concurrent updates
-	batch.Queue("SELECT " + pgdb.ByIndex + ", " + pgdb.Durable)
+	batch.Queue("SELECT " + pgdb.ByIndex + ", " + pgdb.Durable + ", set_config('DateStyle', 'ISO', true)")
 	queue(&batch)
 	batch.Queue("COMMIT")
 

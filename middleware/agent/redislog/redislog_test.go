@@ -84,8 +84,12 @@ func TestOutdatedFindsTheChatsOfTheReleasedExampleFor30Days(t *testing.T) {
 	}
 	key := func(id string) chatlog.Key { return chatlog.Key{Agent: "agent", User: "tenant:ann", ID: id} }
 
-	require.NoError(t, store.Write(ctx, key("current"), firstLine))
-	require.NoError(t, store.Write(ctx, key("continued"), firstLine))
+	idle, working := firstLine, firstLine
+	idle.Status = "idle"
+	working.Status = "working"
+	require.NoError(t, store.Write(ctx, key("current"), idle))
+	require.NoError(t, store.Write(ctx, key("continued"), idle))
+	require.NoError(t, store.Write(ctx, key("working"), working))
 	require.NoError(t, store.Delete(ctx, key("deleted")))
 	want := []chatlog.Key{key("continued")}
 	for i := range 1500 { // more than one step of a scan
@@ -98,6 +102,7 @@ func TestOutdatedFindsTheChatsOfTheReleasedExampleFor30Days(t *testing.T) {
 	_, err := pipe.Exec(ctx)
 	require.NoError(t, err)
 
+	want = append(want, key("working")) // The released example can have removed it from the active chats.
 	assert.ElementsMatch(t, want, outdated("agent"))
 	assert.Empty(t, outdated("support"))
 
