@@ -7,7 +7,9 @@ import (
 	"net"
 	"net/http"
 	"regexp"
+	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/reqlock/reqlock/middleware/agent"
@@ -22,12 +24,13 @@ const (
 
 // Providers agree on no code for these causes.
 var (
-	overflowReason   = regexp.MustCompile(`(?i)context.(length|size|window)|(prompt|input|request) (is )?too (long|large)|too many tokens|token limit|token count.*exceeds`)
+	overflowReason   = regexp.MustCompile(`(?i)context.(length|size|window)|(prompt|input|request) (is )?too (long|large)|token limit|token count.*exceeds`)
 	filterReason     = regexp.MustCompile(`(?i)content.(filter|policy|management)|moderation|exists risk`)
-	overloadedReason = regexp.MustCompile(`(?i)overloaded|rate.limit|server_error`)
+	overloadedReason = regexp.MustCompile(`(?i)overloaded|rate.limit|throttl`)
 	noCreditReason   = regexp.MustCompile(`insufficient_quota|exceeded_current_quota`)
 )
 
+// errServer marks a response that can be temporary, but that the provider may have billed.
 var errServer = errors.New("server error")
 
 // newModelClient returns a client that charges each call, and returns each failure as an *agent.ModelError.
@@ -61,7 +64,7 @@ func (c classifier) RoundTrip(r *http.Request) (*http.Response, error) {
 	switch {
 	case resp.Header.Get("X-Should-Retry") == "false":
 		failure.Temporary = false
-	case resp.StatusCode == 500, resp.StatusCode == 502:
+	case slices.Contains([]int{408, 409, 500, 502, 520, 521, 522, 523}, resp.StatusCode):
 		failure.Err = fmt.Errorf("%w: %w", errServer, failure.Err)
 	}
 	return nil, failure
@@ -69,45 +72,16 @@ func (c classifier) RoundTrip(r *http.Request) (*http.Response, error) {
 
 // classify reads a provider's error. For an error inside a stream, status is 200.
 func classify(status int, err error) *agent.ModelError {
-	switch reason := err.Error(); {
-	case status == 413, status <= 400 && overflowReason.MatchString(reason):
+	reason := err.Error()
+	overloaded := overloadedReason.MatchString(reason)
+	exceedsMinute := status == 429 && strings.Contains(reason, "Request too large") // The prompt alone exceeds OpenAI's limit.
+	switch {
+	case status == 413, exceedsMinute, status <= 400 && !overloaded && overflowReason.MatchString(reason):
 		return &agent.ModelError{Err: err, Code: codeOverflow, Note: "This chat is too long for the model. Send a message to continue without its older half."}
-	case status == 429, status == 503, status == 529, status == 200 && overloadedReason.MatchString(reason):
+	case status == 429, status == 503, status == 529, status == 200 && overloaded:
 		return &agent.ModelError{Err: err, Temporary: !noCreditReason.MatchString(reason)}
 	case status < 500 && filterReason.MatchString(reason):
 		return &agent.ModelError{Err: err, Code: codeFiltered, Note: "The model has rejected the latest text. Send another message to continue without it."}
 	}
 	return &agent.ModelError{Err: err}
-}
-
-// withoutRejected omits what has made the provider reject a prompt. Otherwise it would reject all later ones.
-func withoutRejected(turns []agent.Turn) (kept []agent.Turn) {
-	for _, turn := range turns {
-		failure, ok := turn.(*agent.Failure)
-		switch {
-		case !ok:
-			kept = append(kept, turn)
-		case failure.Code == codeOverflow:
-			kept = kept[(len(kept)+1)/2:]
-			for len(kept) > 0 && !is[*agent.Message](kept[0]) {
-				kept = kept[1:]
-			}
-		case failure.Code == codeFiltered: // The provider had accepted all text up to its latest answer.
-			for len(kept) > 0 && !is[*agent.Answer](kept[len(kept)-1]) {
-				kept = kept[:len(kept)-1]
-			}
-			if len(kept) > 0 {
-				calls := kept[len(kept)-1].(*agent.Answer).Calls
-				for i := range calls {
-					calls[i].Result = "(The result is withheld. The call's state is: " + string(calls[i].State) + ".)"
-				}
-			}
-		}
-	}
-	return kept
-}
-
-func is[T agent.Turn](turn agent.Turn) bool {
-	_, ok := turn.(T)
-	return ok
 }

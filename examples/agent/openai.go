@@ -18,13 +18,15 @@ import (
 )
 
 var (
-	needsCompletionTokens = regexp.MustCompile(`^(openai/|ft:)?(gpt-|o)\d`)             // Other servers can ignore max_completion_tokens.
-	needsNoReasoning      = regexp.MustCompile(`^gpt-(5\.[6-9]|[6-9])`)                 // These models refuse tools in this API while they reason.
-	needsReasoning        = regexp.MustCompile(`^(deepseek|kimi)-`)                     // These refuse an answer without its reasoning.
-	needsSignature        = regexp.MustCompile(`^(google/|models/)?gemini-[^12]`)       // These refuse a call without its signature.
-	thinks                = regexp.MustCompile(`deepseek|kimi|gemini|claude|magistral`) // Their thoughts would use up maxAnswerTokens.
-	nullableType          = regexp.MustCompile(`"type":\["null",("\w+")\]`)             // Gemini refuses this type of a slice or a pointer.
+	needsCompletionTokens = regexp.MustCompile(`^(openai/|ft:)?(gpt-|o)\d`)       // Other servers can ignore max_completion_tokens.
+	needsNoReasoning      = regexp.MustCompile(`^gpt-(5\.[6-9]|[6-9])`)           // These models refuse tools in this API while they reason.
+	needsReasoning        = regexp.MustCompile(`api\.(deepseek|moonshot|kimi)\.`) // These servers refuse an answer without its reasoning.
+	needsSignature        = regexp.MustCompile(`^(google/|models/)?gemini-[^12]`) // These refuse a call without its signature.
+	nullableType          = regexp.MustCompile(`"type":\["null",("\w+")\]`)       // Gemini refuses this type of a slice or a pointer.
 )
+
+// thinks matches the large models whose thoughts would use up maxAnswerTokens.
+var thinks = regexp.MustCompile(`^(\w+/)?(deepseek-(v\d|reasoner)|kimi-k\d|gemini-[^12]|claude-[a-z]+-\d|magistral)`)
 
 // An openAI is the provider for OpenAI's Chat Completions, and for servers that have the same API.
 type openAI struct {
@@ -90,7 +92,7 @@ func (o *openAI) params(prompt *agent.Prompt) openai.ChatCompletionNewParams {
 const unfinishedAnswer = "(I have not finished yet.)"
 
 func (o *openAI) messages(turns []agent.Turn) (all []openai.ChatCompletionMessageParamUnion) {
-	reasons := needsReasoning.MatchString(o.name) || slices.ContainsFunc(turns, func(turn agent.Turn) bool {
+	reasons := needsReasoning.MatchString(o.url) || slices.ContainsFunc(turns, func(turn agent.Turn) bool {
 		answer, ok := turn.(*agent.Answer)
 		return ok && stateOf(answer).Reasoning != ""
 	})
@@ -228,16 +230,20 @@ func (d *draft) addCall(part openai.ChatCompletionChunkChoiceDeltaToolCall) {
 	}
 
 	call := &d.answer.Calls[i]
-	call.Name = cmp.Or(call.Name, part.Function.Name)
+	if part.Function.Name != call.Name { // Some servers split the name, and others repeat it.
+		call.Name += part.Function.Name
+	}
 	call.Arguments += part.Function.Arguments
 	if extra := part.JSON.ExtraFields["extra_content"].Raw(); extra != "" && extra != "null" {
 		d.state.Extras[i] = json.RawMessage(extra)
 	}
 }
 
+// completeEnds are the finish reasons of a whole answer. Providers have even more names for the others.
+var completeEnds = []string{"stop", "STOP", "tool_calls", "function_call", "tool_use", "end_turn", "eos", "eos_token", "stop_sequence"}
+
 // finish also counts the tokens, because OpenRouter ends a call that is cut off with "tool_calls".
 func (d *draft) finish(maxTokens int64) *agent.Answer {
-	completeEnds := []string{"stop", "tool_calls", "eos", "eos_token", "stop_sequence"} // Providers have many names for the others.
 	if !slices.Contains(completeEnds, d.finishReason) || d.outputTokens == maxTokens {
 		d.answer.Note = "The model's answer was cut off."
 		d.answer.Calls = nil // They can be incomplete.

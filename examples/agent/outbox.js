@@ -1,6 +1,6 @@
 // This file sends the user's inputs, and keeps each one until the chat shows it.
 import { chatID, newID, request, sleep, urlOf } from "./api.js";
-import { allTurns, awaitedCall, leaveRun } from "./chat.js";
+import { allTurns, awaitedCall, chat, leaveRun } from "./chat.js";
 
 /**
  * @typedef {object} Input
@@ -10,6 +10,7 @@ import { allTurns, awaitedCall, leaveRun } from "./chat.js";
  * @property {string} [lastMessage]
  * @property {"pending" | "stored" | "held" | "lost"} [state] A held or lost input waits for the user's click.
  * @property {boolean} [posted] whether a request has left, so that the server may have the input
+ * @property {boolean} [bypassed] whether a later message was sent while this input was held
  */
 
 // All in milliseconds. A Stop races with the next tool, so its attempts are frequent.
@@ -35,13 +36,14 @@ export class Outbox {
   }
 
   get hasStop() {
-    return this.inputs.some(({ kind }) => kind === "stop");
+    return this.inputs.some(({ kind, state }) => kind === "stop" && state !== "held");
   }
 
   /** @param {Input} input */
   send(input) {
     this.inputs = this.inputs.filter(({ id }) => id !== input.id);
-    this.inputs.push({ ...input, state: "pending" });
+    if (input.kind === "message") for (const other of this.inputs) other.bypassed ||= other.state === "held";
+    this.inputs.push({ ...input, state: "pending", bypassed: false });
     this.flush();
   }
 
@@ -49,7 +51,7 @@ export class Outbox {
   stop() {
     const messages = this.inputs.filter(({ kind }) => kind === "message");
     const lastKnown = allTurns().filter(({ kind }) => kind === "message").at(-1);
-    const lastPosted = messages.filter(({ posted }) => posted).at(-1);
+    const lastPosted = messages.filter(({ posted, bypassed }) => posted && !bypassed).at(-1);
     const lastMessage = lastPosted?.id ?? (lastKnown && senderID(lastKnown.id));
 
     leaveRun(); // Otherwise a retry of /run could start a tool before the Stop arrives.
@@ -76,11 +78,15 @@ export class Outbox {
     const ids = new Set(allTurns().map(({ id }) => id));
     for (const input of this.inputs) {
       const isDecision = input.kind === "approve" || input.kind === "refuse";
+      if (isDecision && input.state === "pending") continue; // Only the response shows whether another decision came first.
       const isShown = isDecision ? awaitedCall()?.id !== input.id : ids.has(`${input.kind}:${input.id}`);
       if (!isShown && !storedBefore.includes(input)) continue;
 
       if (!isShown && input.kind === "message") Object.assign(input, { state: "lost", posted: false });
       else this.remove(input.id);
+
+      const sparedWork = input.kind === "stop" && !isShown && ["working", "approval"].includes(chat.status) && allTurns().at(-1)?.kind !== "stop";
+      if (sparedWork) this.listener.onResponse(input, "The Stop has not ended the work on a newer message.");
 
       // If the message that a Stop names is missing now, the server will reject its ID for good.
       const vetoed = this.inputs.find(({ id, state }) => id === input.lastMessage && state === "held");

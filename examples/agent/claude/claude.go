@@ -52,8 +52,12 @@ func (p *Provider) Ask(ctx context.Context, prompt *agent.Prompt) (*agent.Answer
 	stream := p.client.Beta.Messages.NewStreaming(ctx, p.params(prompt))
 	defer stream.Close()
 	var message anthropic.BetaMessage
+	wellFormed := true
 	for stream.Next() {
 		event := stream.Current()
+		if event.Type == "content_block_stop" && hasMalformedInput(message) {
+			wellFormed = false
+		}
 		if err := message.Accumulate(event); err != nil {
 			return nil, err
 		}
@@ -69,7 +73,13 @@ func (p *Provider) Ask(ctx context.Context, prompt *agent.Prompt) (*agent.Answer
 	case anthropic.BetaStopReasonRefusal:
 		return nil, errors.New("the content filter has refused the prompt") // The wrapper matches "content filter".
 	}
-	return answerOf(message), nil
+	return answerOf(message, wellFormed), nil
+}
+
+// hasMalformedInput checks the last block before its end, because Accumulate then replaces such arguments with {}.
+func hasMalformedInput(message anthropic.BetaMessage) bool {
+	n := len(message.Content)
+	return n > 0 && len(message.Content[n-1].Input) > 0 && !json.Valid(message.Content[n-1].Input)
 }
 
 func (p *Provider) params(prompt *agent.Prompt) anthropic.BetaMessageNewParams {
@@ -112,7 +122,7 @@ type state struct {
 	CallIDs []string          `json:"call_ids"`
 }
 
-func answerOf(message anthropic.BetaMessage) *agent.Answer {
+func answerOf(message anthropic.BetaMessage, wellFormed bool) *agent.Answer {
 	usage := message.Usage
 	answer := &agent.Answer{Tokens: usage.InputTokens + usage.CacheCreationInputTokens + usage.CacheReadInputTokens + usage.OutputTokens}
 	var s state
@@ -130,7 +140,8 @@ func answerOf(message anthropic.BetaMessage) *agent.Answer {
 		s.Blocks = append(s.Blocks, json.RawMessage(block.RawJSON()))
 	}
 
-	if message.StopReason == anthropic.BetaStopReasonEndTurn || message.StopReason == anthropic.BetaStopReasonToolUse {
+	complete := message.StopReason == anthropic.BetaStopReasonEndTurn || message.StopReason == anthropic.BetaStopReasonToolUse
+	if complete && wellFormed {
 		answer.ProviderState, _ = json.Marshal(s)
 	} else {
 		answer.Note = "The model's answer was cut off."

@@ -193,3 +193,53 @@ func TestPageListsOlderChats(t *testing.T) {
 	v.press("#older")
 	v.until(`document.querySelectorAll("#chats li").length === 101 && document.querySelector("#older").hidden`)
 }
+
+// The page holds a Stop after ten minutes without a connection, as when a laptop sleeps.
+func TestPageShowsTheDecisionBesideAHeldStop(t *testing.T) {
+	v := newVisit(t)
+	v.say("ann/a mail")
+	v.shows(".state", "mail: needs your approval")
+	v.gateway.blockAll()
+	v.press("#stop")
+	v.gateway.await("stop", 1)
+
+	v.until(`(Date.now = ((now) => () => now() + 601000)(Date.now), true)`)
+	v.shows("#queue small", "Not confirmed")
+	v.gateway.unblock()
+	v.shows("#log button", "Approve", "Refuse")
+}
+
+func TestPageLateStopIgnoresAnOldUnconfirmedMessage(t *testing.T) {
+	v := newVisit(t)
+	v.gateway.block("message")
+	v.say("ann/old")
+	v.gateway.await("message", 1)
+	v.do(chromedp.Reload())
+	v.shows("#queue small", "Not confirmed")
+	v.gateway.unblock()
+	v.say("ann/a mail")
+	v.shows(".state", "mail: needs your approval")
+
+	v.gateway.blockAll()
+	v.press("#stop")
+	v.gateway.await("stop", 1)
+	v.chat.do(v.pod, refusal(v.chat.awaitRest(v.pod).awaiting()))
+	v.chat.do(v.pod, v.chat.message("b", "mail"))
+
+	v.gateway.unblock()
+	v.shows("#error", "The Stop has not ended the work on a newer message.")
+	v.shows(".state", "mail: refused", "mail: needs your approval")
+}
+
+func TestPageSaysThatAnotherDeviceHasDecidedFirst(t *testing.T) {
+	v := newVisit(t)
+	v.say("ann/a mail")
+	v.shows(".state", "mail: needs your approval")
+	v.gateway.block("refuse")
+	v.press(refuseButton)
+	v.chat.do(v.pod, approval(v.chat.awaitRest(v.pod).awaiting()))
+	v.shows(".state", "mail: done")
+
+	v.gateway.unblock()
+	v.shows("#error", "The other decision for this tool was made first.")
+}

@@ -50,6 +50,9 @@ func newDeployment(t *testing.T) *deployment {
 	return &deployment{chat: newSiteOf(t, "").chat("ann"), vendor: startVendor(t)}
 }
 
+// ownHosts makes the mock's URL resemble that of a provider which the service recognizes by its URL.
+var ownHosts = map[string]string{"deepseek-v4-pro": "/api.deepseek.com", "kimi-k2.6": "/api.moonshot.ai"}
+
 // deploy replaces the pod.
 func (d *deployment) deploy(model string, env ...string) *deployment {
 	if d.pod != nil {
@@ -67,7 +70,7 @@ func (d *deployment) deploy(model string, env ...string) *deployment {
 	if model == claude {
 		cmd.Env = append(cmd.Env, "ANTHROPIC_API_KEY=key\r", `ANTHROPIC_BASE_URL="`+d.vendor.url+`"`) // as from an env file
 	} else {
-		cmd.Env = append(cmd.Env, "OPENAI_MODEL="+model, "OPENAI_BASE_URL="+d.vendor.url)
+		cmd.Env = append(cmd.Env, "OPENAI_MODEL="+model, "OPENAI_BASE_URL="+d.vendor.url+ownHosts[model])
 	}
 	if d.database != nil {
 		cmd.Env = append(cmd.Env, "DATABASE_URL="+d.database.String())
@@ -171,6 +174,9 @@ func TestProviderRunsNoCallThatIsCutOff(t *testing.T) {
 		if model == claude {
 			block := []object{{"type": "tool_use", "id": "toolu_1", "name": "clock", "input": object{}}}
 			streams = [][]object{messageEvents("", block)[:3], messageEvents("max_tokens", block), messageEvents("pause_turn", block)}
+
+			malformed := object{"type": "input_json_delta", "partial_json": `{"zone": Berlin}`}
+			streams = append(streams, messageEvents("tool_use", append(block, malformed)))
 		}
 		d.deploy(model)
 
@@ -225,7 +231,7 @@ func TestProviderRejectsAPrompt(t *testing.T) {
 
 func TestProviderIsAskedAgainAfterAnOverload(t *testing.T) {
 	forBothAPIs(t, func(t *testing.T, d *deployment, model string) {
-		overloaded := stream(delta(object{"content": "half"}), errorEvent("server_error", "The server had an error."))
+		overloaded := stream(delta(object{"content": "half"}), errorEvent("server_error", "The server is overloaded."))
 		if model == claude {
 			overloaded = stream(messageEvents("")[0], errorEvent("overloaded_error", "Overloaded"))
 		}
@@ -262,6 +268,7 @@ func TestProviderIsNotAskedAgainIfItMayHaveBilled(t *testing.T) {
 		for i, fault := range []http.HandlerFunc{
 			func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) },
 			refuse(http.StatusGatewayTimeout, "server_error", "Timeout"),
+			stream(errorEvent("server_error", "The server had an error.")),
 			refuse(524, "", "A timeout occurred"),
 			refuse(http.StatusTooManyRequests, "insufficient_quota", "You exceeded your current quota."),
 		} {
@@ -275,7 +282,7 @@ func TestProviderIsNotAskedAgainIfItMayHaveBilled(t *testing.T) {
 func TestProviderIsAskedThreeTimesAfterServerErrors(t *testing.T) {
 	d := newDeployment(t).deploy(gpt)
 	badGateway := refuse(http.StatusBadGateway, "server_error", "Bad gateway")
-	d.vendor.failNext(badGateway, badGateway, badGateway, badGateway)
+	d.vendor.failNext(badGateway, refuse(522, "", "Connection timed out"), badGateway, badGateway)
 
 	assert.Contains(t, d.say("a", "").last().Note, "has failed")
 	assert.Equal(t, 3, d.vendor.count())
@@ -323,4 +330,55 @@ func TestDatabaseErrorsHideThePassword(t *testing.T) {
 		assert.Contains(t, p.Output(), "connect")
 		assert.NotContains(t, p.Output(), "hunter2")
 	}
+}
+
+func TestProviderKeepsAStopAfterAFilteredMessage(t *testing.T) {
+	d := newDeployment(t).deploy(gpt)
+	d.say("a", "mail")
+	d.do(d.pod, stop("s"))
+
+	d.vendor.failNext(refuse(http.StatusBadRequest, "content_filter", "The prompt was filtered."))
+	d.say("rude", "")
+	d.answers(d.say("b", ""), "step 0")
+	assert.Contains(t, d.vendor.lastRequest(), "I have stopped you")
+}
+
+func TestProviderKeepsTheTaskAfterAnOverflow(t *testing.T) {
+	d := newDeployment(t).deploy(gpt)
+	call := stream(callDelta(object{"index": 0, "id": "1", "function": object{"name": "clock"}}), finish("tool_calls", 20))
+	tooLarge := refuse(http.StatusTooManyRequests, "rate_limit_exceeded", "Request too large for gpt-6-luna on tokens per min.")
+	d.vendor.failNext(call, call, tooLarge)
+
+	assert.Contains(t, d.say("task", "").last().Note, "too long")
+	d.answers(d.say("b", ""), "step 0")
+	assert.Contains(t, d.vendor.lastRequest(), "ann/task")
+}
+
+func TestProviderThatFiltersItsOwnAnswerLosesIt(t *testing.T) {
+	d := newDeployment(t).deploy(gpt)
+	d.say("a", "")
+	filter := refuse(http.StatusBadRequest, "content_filter", "The prompt was filtered.")
+	d.vendor.failNext(filter, filter, filter)
+	for _, label := range []string{"b", "c", "d"} {
+		d.say(label, "")
+	}
+
+	d.answers(d.say("e", ""), "step 0")
+	assert.NotContains(t, d.vendor.lastRequest(), "step 0")
+}
+
+func TestProviderThrottleInAStreamDropsNoHistory(t *testing.T) {
+	d := newDeployment(t).deploy(gpt)
+	d.vendor.failNext(stream(errorEvent("rate_limit_error", "Too many tokens, please wait before trying again.")))
+	d.answers(d.say("a", ""), "step 0")
+}
+
+func TestProviderOfASmallLocalModelGetsThePlainPrompt(t *testing.T) {
+	d := newDeployment(t).deploy("deepseek-r1-distill-qwen-14b")
+	name := func(part string) object { return callDelta(object{"index": 0, "function": object{"name": part}}) }
+	d.vendor.failNext(stream(name("clo"), name("ck"), finish("function_call", 20)), stream(delta(object{"content": "ok"}), finish("end_turn", 20)))
+
+	assert.Equal(t, "done", d.say("a", "").states())
+	assert.Contains(t, d.vendor.lastRequest(), `"max_tokens":2000`)
+	assert.NotContains(t, d.vendor.lastRequest(), "reasoning_content")
 }
