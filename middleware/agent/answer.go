@@ -10,9 +10,12 @@ import (
 // minAnswerLimit is the size that the entry of an answer can always have.
 const minAnswerLimit = 1 << 20
 
+// maxUsage limits the Tokens of one answer, so that their sum cannot overflow.
+const maxUsage = 1 << 40
+
 // entryOf returns the step that saves an answer. It limits the size of the answer, and the number of its calls.
 func (r *run) entryOf(answer *Answer) entry {
-	e := entry{Kind: kindAnswer, Text: answer.Text, Note: answer.Note, Tokens: max(answer.Tokens, 0)}
+	e := entry{Kind: kindAnswer, Text: answer.Text, Note: answer.Note, Tokens: min(max(answer.Tokens, 0), maxUsage)}
 	if r.chat.requested+len(answer.Calls) > r.config.MaxToolCalls && len(answer.Calls) > 0 {
 		e.Note = noteCap // The provider's state is dropped too, because it describes the calls.
 	} else {

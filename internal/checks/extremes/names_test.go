@@ -20,7 +20,7 @@ var notOptions = []string{
 	"lock.Abandoned", "lock.Acquired", "lock.BackendRecovered", "lock.BusyError", "lock.Denied", "lock.FallbackEnded",
 	"lock.HeldKey", "lock.Joined", "lock.KeptBack", "lock.Lost", "lock.Overran", "lock.Released", "lock.Replayed",
 	"lock.Reserved", "lock.Settled", "lock.SlotWaited", "lock.UnavailableError",
-	"middleware.Denial", "quota.Balance", "quota.Call", "quota.ExceededError", "records.Record",
+	"middleware.Denial", "quota.Balance", "quota.Call", "quota.ExceededError", "records.Record", "agent.Chat",
 
 	// The guard and its features pass these to each other, and take their values from options.
 	"middleware.Call", "middleware.Plan", "middleware.Stream", "records.TxWrite",
