@@ -27,7 +27,8 @@ type ExceededError struct {
 	// It is 0 if the time depends on when running requests end.
 	RetryAfter time.Duration
 
-	held bool // running requests have reserved the missing quota
+	held       bool // running requests have reserved the missing quota
+	longPrompt bool // see reservations.ErrLongPrompt
 }
 
 // Never is the RetryAfter of a reservation that is larger than the limit.
@@ -38,7 +39,9 @@ func (e *ExceededError) Error() string {
 }
 
 // Is reports whether target is [ErrExceeded].
-func (e *ExceededError) Is(target error) bool { return target == ErrExceeded }
+func (e *ExceededError) Is(target error) bool {
+	return target == ErrExceeded || (e.longPrompt && target == reservations.ErrLongPrompt)
+}
 
 // wait orders rejections by the time for which they will last.
 func (e *ExceededError) wait() time.Duration {
