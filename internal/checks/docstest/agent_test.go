@@ -255,6 +255,24 @@ func TestStaffListDropsEndedCalls(t *testing.T) {
 	})
 }
 
+func TestStaffListSkipsAChatThatIsDeletedMeanwhile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		support := startStaffAgent(t)
+		chatOf := func(user string) agent.Ref { return agent.Ref{User: user, ID: "1"} }
+		for _, user := range []string{"first", "second", "third"} {
+			sendAndWait(t, support, chatOf(user), "refund")
+		}
+
+		var users []string
+		err := listStaffCalls(t.Context(), support, func(ref agent.Ref, _ *agent.Call, _ []*agent.Message, _ string) {
+			users = append(users, ref.User)
+			require.NoError(t, support.Delete(t.Context(), chatOf("second")))
+		})
+		require.NoError(t, err)
+		assert.Equal(t, []string{"first", "third"}, users)
+	})
+}
+
 func TestAgentNoticeAndHandover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		support, err := agent.New(memlock.New(), agent.Config{Name: "shop", Model: callingModel{}})
