@@ -16,16 +16,17 @@ var completeFinishReasons = []string{"stop", "STOP", "tool_calls", "function_cal
 
 // A chatDraft collects the chunks of Chat Completions.
 type chatDraft struct {
-	text      strings.Builder
-	reasoning strings.Builder
-	details   []*streamedObject
+	text             strings.Builder
+	reasoning        strings.Builder
+	details          []*streamedObject
+	hasOtherThoughts bool // whether thoughts have arrived that later prompts do not need
 
 	calls       []*callDraft
 	callByIndex map[int64]*callDraft // the latest call with each of the provider's indexes
 
 	finishReason   string
 	reasonIsEarly  bool // whether a part of a call has arrived after finishReason
-	usageAfterCall bool // whether the usage has arrived with the latest part of a call, or after it
+	usageAfterCall bool // whether the usage has arrived in a later chunk than the latest part of a call
 	totalTokens    int64
 	outputTokens   int64
 }
@@ -43,14 +44,16 @@ func (chatAPI) newDraft() draft { return &chatDraft{callByIndex: map[int64]*call
 func (d *chatDraft) add(chunk gjson.Result) string {
 	choice := chunk.Get("choices.0")
 	delta := choice.Get("delta")
-	callParts := delta.Get("tool_calls").Array()
 
-	for _, part := range callParts {
-		d.addCallPart(part)
-	}
-	d.addFinishReason(choice.Get("finish_reason").Str, len(callParts) > 0)
 	d.addUsage(chunk.Get("usage"))
 	d.addUsage(choice.Get("usage")) // Kimi's
+	continuesCalls := false
+	for _, part := range delta.Get("tool_calls").Array() {
+		if d.addCallPart(part) {
+			continuesCalls = true
+		}
+	}
+	d.addFinishReason(choice.Get("finish_reason").Str, continuesCalls)
 	d.addReasoning(delta)
 
 	text := textOfDelta(delta)
@@ -94,6 +97,9 @@ func (d *chatDraft) addUsage(usage gjson.Result) {
 // addReasoning joins the fragments of each of OpenRouter's details, because a signature covers the whole text.
 func (d *chatDraft) addReasoning(delta gjson.Result) {
 	d.reasoning.WriteString(delta.Get("reasoning_content").Str)
+	if delta.Get("reasoning").Str != "" || delta.Get("content.0").Exists() { // Groq's or Ollama's, and Mistral's
+		d.hasOtherThoughts = true
+	}
 
 	for _, detail := range delta.Get("reasoning_details").Array() {
 		if !detail.IsObject() {
@@ -116,20 +122,23 @@ func continuesDetail(detail *streamedObject, next gjson.Result) bool {
 	return !hasEnded && hasSame("type") && hasSame("index")
 }
 
-func (d *chatDraft) addCallPart(part gjson.Result) {
+// addCallPart reports whether part starts a call, or extends its name or its arguments.
+func (d *chatDraft) addCallPart(part gjson.Result) bool {
 	index := part.Get("index").Int()
 	id := part.Get("id").Str
 	name := part.Get("function.name").Str
 	arguments := part.Get("function.arguments").String() // Some servers send an object instead of a string.
 
 	call := d.callByIndex[index]
-	if call == nil || call.endsBefore(id, name, arguments) {
+	startsCall := call == nil || call.endsBefore(id, name, arguments)
+	if startsCall {
 		call = &callDraft{id: id}
 		d.calls = append(d.calls, call)
 		d.callByIndex[index] = call
 	}
 
-	if name != call.name { // Some servers split the name, and others repeat it.
+	extendsName := name != "" && name != call.name // Some servers split the name, and others repeat it.
+	if extendsName {
 		call.name += name
 	}
 	call.arguments = append(call.arguments, arguments...)
@@ -137,6 +146,7 @@ func (d *chatDraft) addCallPart(part gjson.Result) {
 		call.extra = json.RawMessage(extra.Raw)
 	}
 	d.usageAfterCall = false
+	return startsCall || extendsName || arguments != ""
 }
 
 // endsBefore reports whether a part with the index of c starts another call. Gemini gives all
@@ -156,7 +166,7 @@ func (d *chatDraft) finish(sawDone bool) outcome {
 	for _, call := range d.calls {
 		answer.Calls = append(answer.Calls, agent.Call{Name: call.name, Arguments: string(call.arguments)})
 	}
-	hasOutput := d.text.Len()+d.reasoning.Len()+len(d.details)+len(d.calls) > 0
+	hasOutput := d.hasOtherThoughts || d.text.Len()+d.reasoning.Len()+len(d.details)+len(d.calls) > 0
 	return outcome{ending: d.ending(sawDone), answer: answer, outputTokens: d.outputTokens, hasOutput: hasOutput}
 }
 
@@ -167,7 +177,7 @@ func (d *chatDraft) ending(sawDone bool) ending {
 	lacksArguments := slices.ContainsFunc(d.calls, func(call *callDraft) bool { return len(call.arguments) == 0 })
 
 	switch {
-	case d.finishReason == "", d.reasonIsEarly && !(sawDone && d.hasWholeArguments()):
+	case d.finishReason == "", d.reasonIsEarly && !(streamIsWhole && d.hasWholeArguments()):
 		return endMissing
 	case strings.HasPrefix(d.finishReason, "content_filter") && d.text.Len() == 0: // Gemini and OpenRouter reject a prompt so.
 		return endFiltered

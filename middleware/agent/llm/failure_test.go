@@ -44,6 +44,8 @@ func TestErrorsAreClassified(t *testing.T) {
 
 		// After output, the provider bills the call.
 		{api: chat, response: overloadedAfter(object{"choices": []object{{"delta": object{"reasoning_content": "Hm"}}}})},
+		{api: chat, response: overloadedAfter(object{"choices": []object{{"delta": object{"reasoning": "Hm"}}}})},
+		{api: chat, response: overloadedAfter(object{"choices": []object{{"delta": object{"content": []object{{"type": "thinking"}}}}}})},
 		{api: responses, response: overloadedAfter(object{"type": "response.output_item.added"})},
 		{api: anthropic, response: overloadedAfter(object{"type": "content_block_start", "content_block": object{"type": "thinking"}})},
 	} {

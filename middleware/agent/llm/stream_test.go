@@ -43,6 +43,7 @@ func TestCallThatCanLackItsArgumentsIsOmitted(t *testing.T) {
 		"limit in the second call":           {chat, events(callChunk(0, oslo, "tool_calls"), callChunk(1, "{", "length"), callChunk(1, "", "stop"))},
 		"[DONE] in the second call":          {chat, events(callChunk(0, oslo, "tool_calls"), callChunk(1, "", "")) + "data: [DONE]"},
 		"error after a running usage":        {chat, events(withUsage, object{"error": "lost"})},
+		"break after a running usage":        {chat, events(withUsage)},
 		"item without its arguments":         {responses, argumentsDelta + responses.stream("weather", "")},
 		"incomplete response":                {responses, strings.Replace(responses.stream("weather", ""), "response.completed", "response.incomplete", 1)},
 		"block after the stop reason":        {anthropic, anthropic.stream("", "") + events(toolStart(2, "weather"))},
@@ -59,17 +60,20 @@ func TestCallThatCanLackItsArgumentsIsOmitted(t *testing.T) {
 }
 
 func TestWholeCallIsKept(t *testing.T) {
+	usage := object{"usage": object{"total_tokens": 9}}
 	inStart := strings.Replace(anthropic.stream("weather", ""), `"input":{}`, `"input":`+oslo, 1)
 	for name, row := range map[string]struct {
 		api               api
 		stream, arguments string
 	}{
-		"no arguments, and [DONE]":    {chat, events(callChunk(0, "", "tool_calls")) + "data: [DONE]", ""},
-		"no arguments, and the usage": {chat, events(callChunk(0, "", "tool_calls"), object{"usage": object{"total_tokens": 9}}), ""},
-		"arguments after the reason":  {chat, events(callChunk(0, "", "tool_calls"), callChunk(0, oslo, "")) + "data: [DONE]", oslo},
-		"empty part after the reason": {chat, events(callChunk(0, oslo, "tool_calls"), callChunk(0, "", "")) + "data: [DONE]", oslo},
-		"error after the end":         {responses, responses.stream("weather", oslo) + events(object{"type": "error"}), oslo},
-		"arguments in the start":      {anthropic, inStart, oslo},
+		"no arguments, and [DONE]":      {chat, events(callChunk(0, "", "tool_calls")) + "data: [DONE]", ""},
+		"no arguments, and the usage":   {chat, events(callChunk(0, "", "tool_calls"), usage), ""},
+		"arguments after the reason":    {chat, events(callChunk(0, "", "tool_calls"), callChunk(0, oslo, "")) + "data: [DONE]", oslo},
+		"empty part after the reason":   {chat, events(callChunk(0, oslo, "tool_calls"), callChunk(0, "", "")) + "data: [DONE]", oslo},
+		"empty part of a bare call":     {chat, events(callChunk(0, "", "tool_calls"), callChunk(0, "", "")) + "data: [DONE]", ""},
+		"late arguments, and the usage": {chat, events(callChunk(0, "", "tool_calls"), callChunk(0, oslo, ""), usage), oslo},
+		"error after the end":           {responses, responses.stream("weather", oslo) + events(object{"type": "error"}), oslo},
+		"arguments in the start":        {anthropic, inStart, oslo},
 	} {
 		answer, err := row.api.ask(t, replying(ok(row.stream)).config())
 		require.NoError(t, err, name)
