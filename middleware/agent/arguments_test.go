@@ -3,7 +3,6 @@ package agent_test
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"log/slog"
 	"math/big"
@@ -181,6 +180,8 @@ func TestPatternThatOnlyTheServerChecksRejectsNothing(t *testing.T) {
 		`"properties":{"v":{"not":{"pattern":"^(?!a)"}}}`,
 		`"properties":{"v":{"oneOf":[{"pattern":"^(?!a)"},{"pattern":"^a"}]}}`,
 		`"properties":{"v":{"if":{"pattern":"^(?!a)"},"then":{"minLength":5}}}`,
+		`"$defs":{"p":{"pattern":"^(?!a)"}},"properties":{"v":{"oneOf":[{"$ref":"#/$defs/p"},{"pattern":"^a"}]}}`,
+		`"if":{"properties":{"w":{"pattern":"^(?!a)"}}},"then":{"properties":{"v":{}}},"unevaluatedProperties":false`,
 		`"patternProperties":{"^(?!a)":{"type":"string"}},"additionalProperties":false`,
 	} {
 		call, logs := callWith[map[string]any](t, `{"type":"object",`+schema+`}`, `{"v":"a"}`)
@@ -192,89 +193,13 @@ func TestPatternThatOnlyTheServerChecksRejectsNothing(t *testing.T) {
 func TestDurationNeedsItsUnit(t *testing.T) {
 	assert.ErrorContains(t, newWith[field[[]*time.Duration]](""), "/v is a time.Duration")
 	assert.ErrorContains(t, newWith[field[time.Duration]](`{"type":"integer"}`), "in nanoseconds")
+	assert.ErrorContains(t, newWith[struct {
+		V time.Duration `json:"v,string"`
+	}](`{"type":"string"}`), "in nanoseconds")
 	assert.NoError(t, newWith[struct {
 		V      []time.Duration `jsonschema:"in nanoseconds"`
 		hidden time.Duration
 	}](""))
-}
-
-// A color is an enum that can only be read.
-type color int
-
-func (c *color) UnmarshalJSON(data []byte) error {
-	var name string
-	err := json.Unmarshal(data, &name)
-	*c = color(len(name))
-	return err
-}
-
-// A size is an enum that compares its raw JSON.
-type size int
-
-func (s *size) UnmarshalJSON(data []byte) error {
-	if string(data) != `"large"` {
-		return errors.New("unknown size")
-	}
-	*s = 2
-	return nil
-}
-
-// A year validates its number.
-type year int
-
-func (y *year) UnmarshalJSON(data []byte) error {
-	if len(data) != 4 {
-		return errors.New("a year has four digits")
-	}
-	return json.Unmarshal(data, (*int)(y))
-}
-
-// A level reads a number, but writes a string.
-type level int
-
-func (l *level) UnmarshalJSON(data []byte) error { return json.Unmarshal(data, (*int)(l)) }
-func (level) MarshalJSON() ([]byte, error)       { return []byte(`"low"`), nil }
-
-// An optional reads only its value.
-type optional struct {
-	Set   bool
-	Value int
-}
-
-func (o *optional) UnmarshalJSON(data []byte) error {
-	o.Set = true
-	return json.Unmarshal(data, &o.Value)
-}
-
-// An address validates its structure, and writes null if it is empty.
-type address struct{ City string }
-
-func (address) MarshalJSON() ([]byte, error) { return []byte("null"), nil }
-
-func (a *address) UnmarshalJSON(data []byte) error {
-	if err := json.Unmarshal(data, (*struct{ City string })(a)); err != nil || a.City == "" {
-		return errors.New("an address needs a city")
-	}
-	return nil
-}
-
-func TestTypeThatValidatesItsFieldsLosesNoArgument(t *testing.T) {
-	call, _ := callWith[field[address]](t, "", `{"v":{"City":"Rome","zip":"1"}}`)
-	assert.Regexp(t, `^Not run: .*zip`, call.Result)
-}
-
-func TestFieldsWithTheirOwnJSONCanRun(t *testing.T) {
-	type args struct {
-		Color color
-		Size  size
-		Year  year
-		Level level
-		Opt   optional
-		Raw   json.RawMessage
-		Big   *big.Int
-	}
-	call, _ := callWith[args](t, "", `{"Color":"red","Size":"large","Year":2027,"Level":4,"Opt":5,"Raw":7,"Big":12345678901234567890}`)
-	assert.Regexp(t, `^{3 2 2027 4 {true 5} \S+ 12345678901234567890}$`, call.Result)
 }
 
 func TestArgumentsAsModelsWriteThemRun(t *testing.T) {

@@ -4,13 +4,26 @@ import (
 	"encoding/json"
 	"maps"
 	"reflect"
+	"slices"
 	"time"
 
 	"github.com/google/jsonschema-go/jsonschema"
 )
 
 // anyValue lists the types, because jsonschema would allow only null behind a pointer.
-var anyValue = &jsonschema.Schema{Types: []string{"null", "boolean", "number", "string", "array", "object"}}
+var anyValue = schemaOfTypes("null", "boolean", "number", "string", "array", "object")
+
+// schemaOfTypes allows each value of these JSON types.
+func schemaOfTypes(types ...string) *jsonschema.Schema {
+	s := &jsonschema.Schema{Types: types}
+	if len(types) == 1 {
+		s = &jsonschema.Schema{Type: types[0]}
+	}
+	if slices.Contains(types, "array") { // OpenAI requires an object here, and an empty schema would become true.
+		s.Items = &jsonschema.Schema{Description: "an element"}
+	}
+	return s
+}
 
 // SchemaOf derives the schema of the JSON that a type reads.
 func SchemaOf(args reflect.Type) (json.RawMessage, error) {

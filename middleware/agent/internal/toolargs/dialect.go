@@ -25,20 +25,31 @@ func dropForeignPatterns(root *jsonschema.Schema) (dropped []string) {
 			s.Pattern = ""
 		}
 		if slices.ContainsFunc(slices.Collect(maps.Keys(s.PatternProperties)), isForeign) {
-			s.PatternProperties, s.AdditionalProperties, s.UnevaluatedProperties = nil, nil, nil
+			s.PatternProperties, s.AdditionalProperties = nil, nil
 		}
-		if foreignPatterns(s.Not) != nil {
+		s.UnevaluatedProperties, s.UnevaluatedItems = nil, nil
+		if mayHaveForeignPattern(s.Not) {
 			s.Not = nil
 		}
-		if foreignPatterns(s.If) != nil {
+		if mayHaveForeignPattern(s.If) {
 			s.If, s.Then, s.Else = nil, nil, nil
 		}
-		if foreignPatterns(&jsonschema.Schema{OneOf: s.OneOf}) != nil {
+		if slices.ContainsFunc(s.OneOf, mayHaveForeignPattern) {
 			s.AllOf = append(s.AllOf, &jsonschema.Schema{AnyOf: s.OneOf})
 			s.OneOf = nil
 		}
 	}
 	return dropped
+}
+
+// mayHaveForeignPattern assumes that each reference leads to such a pattern.
+func mayHaveForeignPattern(root *jsonschema.Schema) bool {
+	for s := range subschemas(root) {
+		if s.Ref != "" {
+			return true
+		}
+	}
+	return foreignPatterns(root) != nil
 }
 
 func foreignPatterns(root *jsonschema.Schema) (found []string) {

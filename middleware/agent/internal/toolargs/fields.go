@@ -13,15 +13,14 @@ import (
 )
 
 // checkFields decodes a sample of each property, and fails if args has no field of this name and type.
-// The JSON of a value for s stands between prefix and suffix.
-func checkFields(args reflect.Type, s *jsonschema.Schema, prefix, suffix string) error {
+func (p place) checkFields(s *jsonschema.Schema) error {
 	if s == nil {
 		return nil
 	}
 
 	var err error
 	for _, sample := range samplesOf(s) {
-		err = checkSample(args, prefix+sample+suffix)
+		err = checkSample(p.args, p.sample(sample))
 		if err == nil { // One type is enough.
 			break
 		}
@@ -31,15 +30,14 @@ func checkFields(args reflect.Type, s *jsonschema.Schema, prefix, suffix string)
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(s.Properties)) {
-		quoted, _ := json.Marshal(name)
-		if err := checkFields(args, s.Properties[name], prefix+"{"+string(quoted)+":", "}"+suffix); err != nil {
+		if err := p.property(name).checkFields(s.Properties[name]); err != nil {
 			return err
 		}
 	}
 	if len(s.PrefixItems) > 0 { // Items then does not describe the first element.
 		return nil
 	}
-	return checkFields(args, s.Items, prefix+"[", "]"+suffix)
+	return p.element().checkFields(s.Items)
 }
 
 var sampleByType = map[string]string{"boolean": "false", "integer": "0", "number": "0", "string": `""`, "array": "[]", "object": "{}"}

@@ -6,6 +6,7 @@ import (
 	"encoding/json/jsontext"
 	"errors"
 	"reflect"
+	"slices"
 
 	"github.com/google/jsonschema-go/jsonschema"
 )
@@ -20,12 +21,14 @@ func ownSchema(t reflect.Type) *jsonschema.Schema {
 		zero = kindOfZero(t)
 	}
 
+	isStruct := t.Kind() == reflect.Struct
+	isNullable := isStruct && zero == 'n'
 	switch {
-	case zero == '0' && t.Kind() == reflect.Struct:
-		return &jsonschema.Schema{Type: "number"}
+	case isStruct && zero == '0':
+		return schemaOfTypes("number")
 	case zero == '"', readsText:
-		return &jsonschema.Schema{Type: "string"}
-	case !readsJSON, readsItsStructure(t):
+		return schemaOfTypes("string")
+	case !readsJSON, !isNullable && mayReadItsStructure(t):
 		return nil
 	}
 
@@ -33,12 +36,10 @@ func ownSchema(t reflect.Type) *jsonschema.Schema {
 	switch {
 	case types == nil:
 		return nil
-	case zero == 'n': // an optional value
-		return &jsonschema.Schema{Types: append(types, "null")}
-	case len(types) == 1:
-		return &jsonschema.Schema{Type: types[0]}
+	case zero == 'n':
+		return schemaOfTypes(append([]string{"null"}, types...)...)
 	}
-	return &jsonschema.Schema{Types: types}
+	return schemaOfTypes(types...)
 }
 
 func accepts(t reflect.Type, data string) bool {
@@ -56,20 +57,39 @@ func kindOfZero(t reflect.Type) jsontext.Kind {
 	return jsontext.Value(data).Kind()
 }
 
-// readsItsStructure reports whether the plainest JSON of t's Go structure keeps its meaning.
-func readsItsStructure(t reflect.Type) bool {
+// mayReadItsStructure reports whether the JSON of t's Go structure can keep its meaning. A method that
+// validates its value can reject the plainest sample, so only a mismatch of types shows that it cannot.
+func mayReadItsStructure(t reflect.Type) bool {
 	if isInteger(t) {
-		one, err := unmarshal(t, "1", exact)
-		return err == nil && reflect.ValueOf(one).Elem().Equal(reflect.ValueOf(1).Convert(t))
+		return mayReadItsInteger(t)
 	}
 
 	switch t.Kind() {
 	case reflect.Struct, reflect.Map:
-		return accepts(t, "{}")
+		return accepts(t, "{}") || (wantedKind(t, "{}") == reflect.Invalid && !hasNoProperties(t))
 	case reflect.Slice, reflect.Array:
-		return accepts(t, "[]")
+		return wantedKind(t, "[]") == reflect.Invalid
 	}
 	return true
+}
+
+// mayReadItsInteger reports whether t reads 1 as 1, or else decodes into an integer before it rejects 1.
+func mayReadItsInteger(t reflect.Type) bool {
+	one, err := unmarshal(t, "1", exact)
+	if err != nil {
+		wanted := wantedKind(t, `"a"`)
+		return reflect.Int <= wanted && wanted <= reflect.Uint64
+	}
+	return reflect.ValueOf(one).Elem().Equal(reflect.ValueOf(1).Convert(t))
+}
+
+// wantedKind returns the kind into which t has failed to decode sample, or Invalid without such a mismatch.
+func wantedKind(t reflect.Type, sample string) reflect.Kind {
+	_, err := unmarshal(t, sample, exact)
+	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok && e.Type != nil && e.Err == nil {
+		return e.Type.Kind()
+	}
+	return reflect.Invalid
 }
 
 func isInteger(t reflect.Type) bool { return reflect.Zero(t).CanInt() || reflect.Zero(t).CanUint() }
@@ -85,9 +105,9 @@ func acceptedTypes(t reflect.Type) (types []string) {
 	switch {
 	case types != nil:
 		return types
-	case wantsString(t): // an enum
+	case wantsString(t), accepts(t, `"2006-01-02T15:04:05Z"`): // an enum, or a time
 		return []string{"string"}
-	case isInteger(t), hasOnlyHiddenFields(t): // Only the type itself can reject the wrong one.
+	case isInteger(t), hasNoProperties(t): // Only the type itself can reject the wrong one.
 		return []string{"number", "string"}
 	}
 	return nil
@@ -96,23 +116,15 @@ func acceptedTypes(t reflect.Type) (types []string) {
 // wantsString reports whether t rejects each other kind of JSON, because it decodes into a string.
 func wantsString(t reflect.Type) bool {
 	for _, sample := range []string{"1", "[]", "{}"} {
-		_, err := unmarshal(t, sample, exact)
-		e, ok := errors.AsType[*json.UnmarshalTypeError](err)
-		if !ok || e.Type == nil || e.Type.Kind() != reflect.String {
+		if wantedKind(t, sample) != reflect.String {
 			return false
 		}
 	}
 	return true
 }
 
-func hasOnlyHiddenFields(t reflect.Type) bool {
-	if t.Kind() != reflect.Struct {
-		return false
-	}
-	for field := range t.Fields() {
-		if field.IsExported() || field.Anonymous {
-			return false
-		}
-	}
-	return true
+// hasNoProperties reports whether t is a struct whose schema would allow only an empty object.
+func hasNoProperties(t reflect.Type) bool {
+	isProperty := func(field reflect.StructField) bool { return field.IsExported() && !field.Anonymous }
+	return t.Kind() == reflect.Struct && !slices.ContainsFunc(reflect.VisibleFields(t), isProperty)
 }

@@ -46,7 +46,7 @@ func NewDecoder(args reflect.Type, schemaJSON json.RawMessage) (*Decoder, error)
 
 	normalizeDraft(schema)
 	dropInexactMultiples(schema)
-	err := errors.Join(checkDraft(schema.Schema), checkFields(args, schema, "", ""), checkDurations(args, schema))
+	err := errors.Join(checkDraft(schema.Schema), place{args: args}.checkFields(schema), checkDurations(args, schema))
 	if err != nil {
 		return nil, err
 	}

@@ -1,0 +1,230 @@
+package agent_test
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"math/big"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+
+	"github.com/reqlock/reqlock/middleware/agent"
+)
+
+// A color is an enum that can only be read.
+type color int
+
+func (c *color) UnmarshalJSON(data []byte) error {
+	var name string
+	err := json.Unmarshal(data, &name)
+	*c = color(len(name))
+	return err
+}
+
+// A size is an enum that compares its raw JSON.
+type size int
+
+func (s *size) UnmarshalJSON(data []byte) error {
+	if string(data) != `"large"` {
+		return errors.New("unknown size")
+	}
+	*s = 2
+	return nil
+}
+
+// A year validates its number.
+type year int
+
+func (y *year) UnmarshalJSON(data []byte) error {
+	if len(data) != 4 {
+		return errors.New("a year has four digits")
+	}
+	return json.Unmarshal(data, (*int)(y))
+}
+
+// A level reads a number, but writes a string.
+type level int
+
+func (l *level) UnmarshalJSON(data []byte) error { return json.Unmarshal(data, (*int)(l)) }
+func (level) MarshalJSON() ([]byte, error)       { return []byte(`"low"`), nil }
+
+// An optional reads only its value.
+type optional struct {
+	Set   bool
+	Value int
+}
+
+func (o *optional) UnmarshalJSON(data []byte) error {
+	o.Set = true
+	return json.Unmarshal(data, &o.Value)
+}
+
+// An address validates its structure, and writes null if it is empty.
+type address struct{ City string }
+
+func (address) MarshalJSON() ([]byte, error) { return []byte("null"), nil }
+
+func (a *address) UnmarshalJSON(data []byte) error {
+	if err := json.Unmarshal(data, (*struct{ City string })(a)); err != nil || a.City == "" {
+		return errors.New("an address needs a city")
+	}
+	return nil
+}
+
+func TestTypeThatValidatesItsFieldsLosesNoArgument(t *testing.T) {
+	call, _ := callWith[field[address]](t, "", `{"v":{"City":"Rome","zip":"1"}}`)
+	assert.Regexp(t, `^Not run: .*zip`, call.Result)
+}
+
+func TestFieldsWithTheirOwnJSONCanRun(t *testing.T) {
+	type args struct {
+		Color color
+		Size  size
+		Year  year
+		Level level
+		Opt   optional
+		Raw   json.RawMessage
+		Big   *big.Int
+	}
+	call, _ := callWith[args](t, "", `{"Color":"red","Size":"large","Year":2027,"Level":4,"Opt":5,"Raw":7,"Big":12345678901234567890}`)
+	assert.Regexp(t, `^{3 2 2027 4 {true 5} \S+ 12345678901234567890}$`, call.Result)
+}
+
+// An item reads an object with a SKU, or only the SKU.
+type item struct {
+	SKU      string
+	Quantity int
+}
+
+func (i *item) UnmarshalJSON(data []byte) error {
+	if json.Unmarshal(data, &i.SKU) == nil {
+		return nil
+	}
+	type plain item
+	if err := json.Unmarshal(data, (*plain)(i)); err != nil || i.SKU == "" {
+		return errors.New("an item needs a SKU")
+	}
+	return nil
+}
+
+// recipients reads one name, or a list that is not empty.
+type recipients []string
+
+func (r *recipients) UnmarshalJSON(data []byte) error {
+	var name string
+	if json.Unmarshal(data, &name) == nil {
+		*r = recipients{name}
+		return nil
+	}
+	if err := json.Unmarshal(data, (*[]string)(r)); err != nil || len(*r) == 0 {
+		return errors.New("a mail needs a recipient")
+	}
+	return nil
+}
+
+// tags reads only a string with commas.
+type tags []string
+
+func (t *tags) UnmarshalJSON(data []byte) error {
+	var list string
+	err := json.Unmarshal(data, &list)
+	*t = strings.Split(list, ",")
+	return err
+}
+
+// An age validates the number that it has decoded.
+type age int
+
+func (a *age) UnmarshalJSON(data []byte) error {
+	if err := json.Unmarshal(data, (*int)(a)); err != nil || *a >= 18 {
+		return err
+	}
+	return errors.New("too young")
+}
+
+// A nullable reads and writes its value, or null.
+type nullable[T any] struct {
+	Valid bool
+	Value T
+}
+
+func (n *nullable[T]) UnmarshalJSON(data []byte) error {
+	n.Valid = string(data) != "null"
+	return json.Unmarshal(data, &n.Value)
+}
+
+func (n nullable[T]) MarshalJSON() ([]byte, error) {
+	if !n.Valid {
+		return []byte("null"), nil
+	}
+	return json.Marshal(n.Value)
+}
+
+func TestTypeKeepsItsStructureUnlessItCannotReadThat(t *testing.T) {
+	type args struct {
+		Item item
+		To   recipients
+		Tags tags
+		Due  nullable[time.Time]
+	}
+	call, _ := callWith[args](t, "", `{"Item":{"SKU":"A","Quantity":3},"To":["a","b"],"Tags":"c,d","Due":"2027-01-10T12:00:00Z"}`)
+	assert.Equal(t, "{{A 3} [a b] [c d] {true 2027-01-10 12:00:00 +0000 UTC}}", call.Result)
+}
+
+// Package llm can remove only a leading null from a list of types, and OpenAI needs the items of each array.
+func TestDerivedSchemaSuitsTheProviders(t *testing.T) {
+	type args struct {
+		Age  age
+		List nullable[[]string]
+		Raw  json.RawMessage
+	}
+	schema := string(agent.NewTool("tool", "", func(context.Context, agent.CallInfo, args) (string, error) { return "", nil }).Schema)
+
+	assert.Contains(t, schema, `"Age":{"type":"integer"}`)
+	assert.Contains(t, schema, `"List":{"type":["null","array"],"items":{`)
+	assert.Equal(t, 2, strings.Count(schema, `"items":{`))
+}
+
+// A pause reads its seconds as a number, or as a text such as "30s".
+type pause struct {
+	For time.Duration `json:"for"`
+}
+
+func (p *pause) UnmarshalJSON(data []byte) (err error) {
+	var raw struct{ For json.RawMessage }
+	if err := json.Unmarshal(data, &raw); err != nil || raw.For == nil {
+		return err
+	}
+	p.For, err = time.ParseDuration(strings.Trim(string(raw.For), `"s`) + "s")
+	return err
+}
+
+// A reminder takes its fields only if it has a text.
+type reminder struct {
+	Text  string
+	After time.Duration
+}
+
+func (r *reminder) UnmarshalJSON(data []byte) error {
+	type plain reminder
+	var decoded plain
+	if err := json.Unmarshal(data, &decoded); err != nil || decoded.Text == "" {
+		return errors.New("a reminder needs a text")
+	}
+	*r = reminder(decoded)
+	return nil
+}
+
+func TestOwnDurationNeedsAUnitOnlyIfItReadsNanoseconds(t *testing.T) {
+	call, _ := callWith[pause](t, "", `{"for":30}`)
+	assert.Equal(t, "{30s}", call.Result)
+	call, _ = callWith[pause](t, `{"type":"object","properties":{"for":{"type":"string"}}}`, `{"for":"30s"}`)
+	assert.Equal(t, "{30s}", call.Result)
+
+	assert.ErrorContains(t, newWith[field[nullable[time.Duration]]](""), "/v is a time.Duration")
+	assert.ErrorContains(t, newWith[field[map[string]nullable[[]time.Duration]]](""), "/v is a time.Duration")
+	assert.ErrorContains(t, newWith[reminder](""), "/After is a time.Duration")
+}
