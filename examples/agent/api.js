@@ -11,6 +11,7 @@ export const storageKey = (id, part) => `${userTag}${urlOf(id)}/${part}`;
 
 /** Hides the page and reloads it, because another user can have logged in. */
 export function restart() {
+  if (document.body.hidden) return; // Another reload would cancel a slow one.
   document.body.hidden = true;
   window.onbeforeunload = null;
   location.reload();
@@ -30,7 +31,9 @@ export const sleep = (ms, signal) => new Promise((resolve) => {
 /** Makes one attempt. @template Body @param {string} url @param {RequestInit} [init] @returns {Promise<Reply<Body>>} */
 export async function request(url, init) {
   try {
-    const response = await fetch(url, { headers: { ...headers, "User-Tag": userTag }, signal: AbortSignal.timeout(10_000), ...init });
+    const tagged = new Headers(headers);
+    tagged.set("User-Tag", userTag);
+    const response = await fetch(url, { headers: tagged, signal: AbortSignal.timeout(10_000), ...init });
     const { status } = response;
     userTag ||= response.headers.get("User-Tag") ?? "";
     if (status === 412) restart();

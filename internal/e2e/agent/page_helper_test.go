@@ -73,6 +73,20 @@ func (v visit) detachReplica() (promote func()) {
 	}
 }
 
+// loseQueuedMessage lets the log lose ann/b behind an approval. The page can read the chat again after unblock.
+func (v visit) loseQueuedMessage() {
+	v.t.Helper()
+	v.say("ann/a mail")
+	v.shows(".state", "mail: needs your approval")
+
+	promote := v.detachReplica()
+	v.say("ann/b")
+	v.shows("#queue small", "Queued")
+	v.chat.redis.Kill()
+	v.blockReads()
+	promote()
+}
+
 // blockReads returns when the page cannot learn of further changes.
 func (v visit) blockReads() {
 	v.t.Helper()
@@ -88,7 +102,14 @@ type page struct {
 	dialogs chan string // type of each dialog
 }
 
+// openPage returns when the page shows its chat.
 func openPage(t *testing.T, addr string) page {
+	b := loadPage(t, addr)
+	b.shows("#status", "")
+	return b
+}
+
+func loadPage(t *testing.T, addr string) page {
 	_, port, _ := net.SplitHostPort(addr)
 	b := page{t, chromium.Tab(t), "http://" + chromium.Host + ":" + port, make(chan string, 100)}
 	require.NoError(t, chromedp.Listen(b.ctx, func(event any) {
@@ -98,7 +119,6 @@ func openPage(t *testing.T, addr string) page {
 		}
 	}))
 	b.do(chromedp.Navigate(b.url))
-	b.shows("#status", "")
 	return b
 }
 
@@ -199,7 +219,7 @@ type gateway struct {
 	user     string           // the user who replaces ann
 }
 
-// A pageRequest is named "read", "run", "stream", "chats" or "user", or for the kind of its input.
+// A pageRequest is named "read", "run", "stream", "chats", "user" or "/", or for the kind of its input.
 type pageRequest struct {
 	name  string
 	query url.Values
@@ -209,6 +229,7 @@ type pageRequest struct {
 type fault struct {
 	status  int
 	forward bool // whether the pod still gets the request
+	delay   time.Duration
 }
 
 func startGateway(t *testing.T, p *pod) *gateway {
@@ -218,6 +239,7 @@ func startGateway(t *testing.T, p *pod) *gateway {
 
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		f := g.record(r)
+		time.Sleep(f.delay)
 		if f.status == 0 {
 			proxy.ServeHTTP(w, r)
 			return

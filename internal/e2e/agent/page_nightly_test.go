@@ -82,6 +82,27 @@ func TestPageShowsNothingToTheNextUserWhoGoesBack(t *testing.T) {
 	v.shows("#log, #queue, #error, #text", "", "", "", "typed early")
 }
 
+func TestPageFinishesASlowReloadForTheNextUser(t *testing.T) {
+	v := newVisit(t)
+	v.until(`document.body.dataset.status === "idle"`)
+	loads := len(v.gateway.seen("/"))
+
+	v.gateway.fail(fault{delay: 4 * time.Second}, "/")
+	v.gateway.logIn("bob")
+	v.gateway.await("user", 2)
+	assert.Len(t, v.gateway.seen("/"), loads+1)
+}
+
+func TestPageNamesAMistakeInAnAdaptedLogin(t *testing.T) {
+	chromium.Parallel(t)
+	s := newSiteOf(t, build(t,
+		`{ Authorization: "Bearer ann-token" }`, `new Headers({ Authorization: "Bearer ann-token" })`,
+		`c.Set("userID"`, `c.Set("user_id"`,
+	))
+
+	loadPage(t, s.startPod().addr).shows("#status", `keyfuncs: gin value "userID": missing`)
+}
+
 func TestPageStopHoldsBackMessages(t *testing.T) {
 	v := newVisit(t)
 	v.gateway.block("message", "stop")
@@ -169,14 +190,7 @@ func TestPageSaysThatAStopCameAfterTheAnswer(t *testing.T) {
 func TestPageStopSucceedsAfterAFailover(t *testing.T) {
 	needsRedisLog(t)
 	v := newVisit(t)
-	v.say("ann/a mail")
-	v.shows(".state", "mail: needs your approval")
-	promote := v.detachReplica()
-	v.say("ann/b")
-	v.shows("#queue small", "Queued")
-	v.chat.redis.Kill()
-	v.blockReads()
-	promote()
+	v.loseQueuedMessage()
 
 	// The Stop names the lost message, and gives the log its old length.
 	v.press("#stop")

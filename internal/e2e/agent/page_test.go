@@ -99,23 +99,16 @@ func TestPageShowsTheAwaitedCallFromItsTop(t *testing.T) {
 func TestPageTellsTheTruthAfterAFailover(t *testing.T) {
 	needsRedisLog(t)
 	v := newVisit(t)
-	v.say("ann/a mail")
-	v.shows(".state", "mail: needs your approval")
 
 	// The log loses one message, and has its old length again before the page reads it.
-	promote := v.detachReplica()
-	v.say("ann/b")
-	v.shows("#queue small", "Queued")
-	v.chat.redis.Kill()
-	v.blockReads()
-	promote()
+	v.loseQueuedMessage()
 	v.say("ann/c")
 	v.shows("#queue small", "Queued", "Sent")
 	v.gateway.unblock()
 	v.shows("#queue .message, #error", "ann/cQueued", "ann/bLost by the serverSendEdit", lossWarning)
 
 	// The user reloads during the outage that loses a message, and again after it.
-	promote = v.detachReplica()
+	promote := v.detachReplica()
 	v.press(againButton)
 	v.shows("#queue .message, #error", "ann/cQueued", "ann/bQueued", "")
 	v.chat.redis.Kill()
