@@ -20,7 +20,7 @@ func (s *store) Find(ctx context.Context, agent, status string, after chatlog.Fo
 }
 
 // A failed CREATE INDEX CONCURRENTLY leaves an invalid index.
-const indexSQL = `SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass($1) AND indisvalid`
+const indexSQL = `SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass($1)`
 
 // checkIndex fails until the second migration is applied, because Find would scan the table.
 func (s *store) checkIndex(ctx context.Context) error {
@@ -28,12 +28,16 @@ func (s *store) checkIndex(ctx context.Context) error {
 		return nil
 	}
 
-	valid, err := collect[struct{ Valid bool }](ctx, s, indexSQL, s.tables.Replace("reqlock_chats_by_status"))
+	name := s.tables.Replace("reqlock_chats_by_status")
+	found, err := collect[struct{ Valid bool }](ctx, s, indexSQL, name)
 	if err != nil {
 		return err
 	}
-	if len(valid) == 0 {
-		return fmt.Errorf("%w or invalid: run pglog.Migrate as the owner of the tables, or apply 0002_statuses.up.sql", chatlog.ErrNoIndex)
+	if len(found) == 0 {
+		return fmt.Errorf("%w: run pglog.Migrate as the owner of the tables, or apply 0002_statuses.up.sql", chatlog.ErrNoIndex)
+	}
+	if !found[0].Valid { // The migration would skip this index, because it exists.
+		return fmt.Errorf("%w, because its build has not finished: if that has failed, run REINDEX INDEX CONCURRENTLY %s", chatlog.ErrNoIndex, name)
 	}
 	s.indexed.Store(true)
 	return nil
