@@ -180,7 +180,7 @@ func TestPatternThatOnlyTheServerChecksRejectsNothing(t *testing.T) {
 		`"properties":{"v":{"not":{"pattern":"^(?!a)"}}}`,
 		`"properties":{"v":{"oneOf":[{"pattern":"^(?!a)"},{"pattern":"^a"}]}}`,
 		`"properties":{"v":{"if":{"pattern":"^(?!a)"},"then":{"minLength":5}}}`,
-		`"$defs":{"p":{"pattern":"^(?!a)"}},"properties":{"v":{"oneOf":[{"$ref":"#/$defs/p"},{"pattern":"^a"}]}}`,
+		`"properties":{"w":{"pattern":"^(?!a)"},"v":{"oneOf":[{"type":"string"},{"type":"array","items":{"$ref":"#/properties/v/oneOf/0"}}]}}`,
 		`"if":{"properties":{"w":{"pattern":"^(?!a)"}}},"then":{"properties":{"v":{}}},"unevaluatedProperties":false`,
 		`"patternProperties":{"^(?!a)":{"type":"string"}},"additionalProperties":false`,
 	} {

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"math/big"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -93,7 +94,7 @@ func TestFieldsWithTheirOwnJSONCanRun(t *testing.T) {
 	assert.Regexp(t, `^{3 2 2027 4 {true 5} \S+ 12345678901234567890}$`, call.Result)
 }
 
-// An item reads an object with a SKU, or only the SKU.
+// An item reads an object with a valid SKU, or only a SKU.
 type item struct {
 	SKU      string
 	Quantity int
@@ -104,25 +105,21 @@ func (i *item) UnmarshalJSON(data []byte) error {
 		return nil
 	}
 	type plain item
-	if err := json.Unmarshal(data, (*plain)(i)); err != nil || i.SKU == "" {
+	if err := json.Unmarshal(data, (*plain)(i)); err != nil || !strings.HasPrefix(i.SKU, "A") {
 		return errors.New("an item needs a SKU")
 	}
 	return nil
 }
 
-// recipients reads one name, or a list that is not empty.
+// recipients reads a list that is not empty, or else one name.
 type recipients []string
 
 func (r *recipients) UnmarshalJSON(data []byte) error {
-	var name string
-	if json.Unmarshal(data, &name) == nil {
-		*r = recipients{name}
+	if json.Unmarshal(data, (*[]string)(r)) == nil && len(*r) > 0 {
 		return nil
 	}
-	if err := json.Unmarshal(data, (*[]string)(r)); err != nil || len(*r) == 0 {
-		return errors.New("a mail needs a recipient")
-	}
-	return nil
+	*r = make(recipients, 1)
+	return json.Unmarshal(data, &(*r)[0])
 }
 
 // tags reads only a string with commas.
@@ -132,6 +129,15 @@ func (t *tags) UnmarshalJSON(data []byte) error {
 	var list string
 	err := json.Unmarshal(data, &list)
 	*t = strings.Split(list, ",")
+	return err
+}
+
+// A price reads only a number, and reports no mismatch of types.
+type price struct{ Cents int }
+
+func (p *price) UnmarshalJSON(data []byte) error {
+	dollars, err := strconv.ParseFloat(string(data), 64)
+	p.Cents = int(dollars * 100)
 	return err
 }
 
@@ -165,27 +171,42 @@ func (n nullable[T]) MarshalJSON() ([]byte, error) {
 
 func TestTypeKeepsItsStructureUnlessItCannotReadThat(t *testing.T) {
 	type args struct {
-		Item item
-		To   recipients
-		Tags tags
-		Due  nullable[time.Time]
+		Item  item
+		To    recipients
+		Tags  tags
+		Price price
+		Due   nullable[time.Time]
 	}
-	call, _ := callWith[args](t, "", `{"Item":{"SKU":"A","Quantity":3},"To":["a","b"],"Tags":"c,d","Due":"2027-01-10T12:00:00Z"}`)
-	assert.Equal(t, "{{A 3} [a b] [c d] {true 2027-01-10 12:00:00 +0000 UTC}}", call.Result)
+	call, _ := callWith[args](t, "", `{"Item":{"SKU":"A","Quantity":3},"To":["a","b"],"Tags":"c,d","Price":12.5,"Due":"2027-01-10T12:00:00Z"}`)
+	assert.Equal(t, "{{A 3} [a b] [c d] {1250} {true 2027-01-10 12:00:00 +0000 UTC}}", call.Result)
+
+	call, _ = callWith[item](t, "", `{"SKU":"A","Quantity":3}`)
+	assert.Equal(t, "{A 3}", call.Result)
+}
+
+func TestOptionalObjectLosesNoArgument(t *testing.T) {
+	type args = field[nullable[struct{ City string }]]
+	call, _ := callWith[args](t, "", `{"v":{"City":"Rome"}}`)
+	assert.Equal(t, "{{true {Rome}}}", call.Result)
+
+	call, _ = callWith[args](t, "", `{"v":{"Valid":true,"Value":{"City":"Rome"}}}`)
+	assert.Equal(t, agent.CallFailed, call.State)
 }
 
 // Package llm can remove only a leading null from a list of types, and OpenAI needs the items of each array.
 func TestDerivedSchemaSuitsTheProviders(t *testing.T) {
 	type args struct {
 		Age  age
+		To   recipients
 		List nullable[[]string]
 		Raw  json.RawMessage
 	}
 	schema := string(agent.NewTool("tool", "", func(context.Context, agent.CallInfo, args) (string, error) { return "", nil }).Schema)
 
 	assert.Contains(t, schema, `"Age":{"type":"integer"}`)
+	assert.Contains(t, schema, `"To":{"type":["null","array"],"items":{"type":"string"}}`)
 	assert.Contains(t, schema, `"List":{"type":["null","array"],"items":{`)
-	assert.Equal(t, 2, strings.Count(schema, `"items":{`))
+	assert.Equal(t, 3, strings.Count(schema, `"items":{`))
 }
 
 // A pause reads its seconds as a number, or as a text such as "30s".
@@ -202,20 +223,31 @@ func (p *pause) UnmarshalJSON(data []byte) (err error) {
 	return err
 }
 
-// A reminder takes its fields only if it has a text.
-type reminder struct {
-	Text  string
-	After time.Duration
+// A retry ignores its delay unless it is enabled.
+type retry struct {
+	Enabled bool
+	Delay   time.Duration
 }
 
-func (r *reminder) UnmarshalJSON(data []byte) error {
-	type plain reminder
-	var decoded plain
-	if err := json.Unmarshal(data, &decoded); err != nil || decoded.Text == "" {
-		return errors.New("a reminder needs a text")
+func (r *retry) UnmarshalJSON(data []byte) error {
+	type plain retry
+	err := json.Unmarshal(data, (*plain)(r))
+	if !r.Enabled {
+		r.Delay = 0
 	}
-	*r = reminder(decoded)
-	return nil
+	return err
+}
+
+// A timeout reads nanoseconds, or a text such as "30s".
+type timeout time.Duration
+
+func (t *timeout) UnmarshalJSON(data []byte) error {
+	if json.Unmarshal(data, (*int64)(t)) == nil {
+		return nil
+	}
+	d, err := time.ParseDuration(strings.Trim(string(data), `"`))
+	*t = timeout(d)
+	return err
 }
 
 func TestOwnDurationNeedsAUnitOnlyIfItReadsNanoseconds(t *testing.T) {
@@ -226,5 +258,7 @@ func TestOwnDurationNeedsAUnitOnlyIfItReadsNanoseconds(t *testing.T) {
 
 	assert.ErrorContains(t, newWith[field[nullable[time.Duration]]](""), "/v is a time.Duration")
 	assert.ErrorContains(t, newWith[field[map[string]nullable[[]time.Duration]]](""), "/v is a time.Duration")
-	assert.ErrorContains(t, newWith[reminder](""), "/After is a time.Duration")
+	assert.ErrorContains(t, newWith[retry](""), "/Delay is a time.Duration")
+	assert.ErrorContains(t, newWith[field[timeout]](""), "/v is a time.Duration")
+	assert.NoError(t, newWith[field[timeout]](`{"type":"string"}`))
 }

@@ -1,8 +1,8 @@
 package toolargs
 
 import (
+	"cmp"
 	"encoding/json"
-	"maps"
 	"reflect"
 	"slices"
 	"time"
@@ -25,43 +25,58 @@ func schemaOfTypes(types ...string) *jsonschema.Schema {
 	return s
 }
 
+// withTypes lets s also allow each value of these JSON types.
+func withTypes(s *jsonschema.Schema, types []string) *jsonschema.Schema {
+	s.Types = slices.Concat(typesOf(s), types)
+	s.Type = ""
+	s.Items = cmp.Or(s.Items, schemaOfTypes(types...).Items)
+	return s
+}
+
 // SchemaOf derives the schema of the JSON that a type reads.
 func SchemaOf(args reflect.Type) (json.RawMessage, error) {
 	schema, err := derive(args, &jsonschema.Schema{Type: "integer"})
 	if err != nil {
 		return nil, err
 	}
+	if args.Kind() == reflect.Struct && slices.Contains(schema.Types, "object") { // A provider sends no other type.
+		schema.Type, schema.Types = "object", nil
+	}
 	return json.Marshal(schema)
 }
 
 // derive returns the schema of args, with a given schema for each time.Duration.
 func derive(args reflect.Type, duration *jsonschema.Schema) (*jsonschema.Schema, error) {
-	own := map[reflect.Type]*jsonschema.Schema{
+	own := ownSchemas{
 		reflect.TypeFor[time.Time]():       {Type: "string", Format: "date-time"},
 		reflect.TypeFor[time.Duration]():   duration,
 		reflect.TypeFor[json.RawMessage](): anyValue,
 	}
-	addOwnSchemas(own, args)
-	maps.DeleteFunc(own, func(_ reflect.Type, s *jsonschema.Schema) bool { return s == nil })
-	return jsonschema.ForType(args, &jsonschema.ForOptions{TypeSchemas: own})
+	own.add(args)
+	return own.schemaOf(args)
 }
 
-// addOwnSchemas adds the ownSchema of each type in t.
-func addOwnSchemas(own map[reflect.Type]*jsonschema.Schema, t reflect.Type) {
+// ownSchemas has the schema of each type that does not read its Go structure, and nil for each other known type.
+type ownSchemas map[reflect.Type]*jsonschema.Schema
+
+func (own ownSchemas) schemaOf(t reflect.Type) (*jsonschema.Schema, error) {
+	return jsonschema.ForType(t, &jsonschema.ForOptions{TypeSchemas: own})
+}
+
+// add adds each type in t, and then t, whose schema can contain theirs.
+func (own ownSchemas) add(t reflect.Type) {
 	if _, seen := own[t]; seen {
 		return
 	}
-	own[t] = ownSchema(t)
-	if own[t] != nil {
-		return
-	}
+	own[t] = nil
 
 	switch t.Kind() {
 	case reflect.Struct:
 		for field := range t.Fields() {
-			addOwnSchemas(own, field.Type)
+			own.add(field.Type)
 		}
 	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
-		addOwnSchemas(own, t.Elem())
+		own.add(t.Elem())
 	}
+	own[t] = own.guess(t)
 }

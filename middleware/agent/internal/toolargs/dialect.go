@@ -28,28 +28,18 @@ func dropForeignPatterns(root *jsonschema.Schema) (dropped []string) {
 			s.PatternProperties, s.AdditionalProperties = nil, nil
 		}
 		s.UnevaluatedProperties, s.UnevaluatedItems = nil, nil
-		if mayHaveForeignPattern(s.Not) {
+		if foreignPatterns(s.Not) != nil {
 			s.Not = nil
 		}
-		if mayHaveForeignPattern(s.If) {
+		if foreignPatterns(s.If) != nil {
 			s.If, s.Then, s.Else = nil, nil, nil
 		}
-		if slices.ContainsFunc(s.OneOf, mayHaveForeignPattern) {
+		if foreignPatterns(&jsonschema.Schema{OneOf: s.OneOf}) != nil {
 			s.AllOf = append(s.AllOf, &jsonschema.Schema{AnyOf: s.OneOf})
 			s.OneOf = nil
 		}
 	}
 	return dropped
-}
-
-// mayHaveForeignPattern assumes that each reference leads to such a pattern.
-func mayHaveForeignPattern(root *jsonschema.Schema) bool {
-	for s := range subschemas(root) {
-		if s.Ref != "" {
-			return true
-		}
-	}
-	return foreignPatterns(root) != nil
 }
 
 func foreignPatterns(root *jsonschema.Schema) (found []string) {

@@ -41,24 +41,38 @@ func (p place) checkUnit(marked, actual *jsonschema.Schema) error {
 	return errors.Join(errs...)
 }
 
-// readsNanoseconds decodes a number, because a method can convert it, or store it in another field.
+// readsNanoseconds tries each way in which s lets a model write 30.
 func (p place) readsNanoseconds(s *jsonschema.Schema, isDuration bool) bool {
-	samples := samplesOf(s)
-	hasNoType := slices.Contains(samples, "null")
-	if hasNoType || slices.Contains(samples, "0") {
-		isStored, err := p.storesNanoseconds(`30`)
-		if isStored || (err != nil && isDuration) { // If a method rejects the sample, only the field's type is known.
-			return true
-		}
+	allows := func(name string) bool { return typesOf(s) == nil || slices.Contains(typesOf(s), name) }
+	if allows("string") && p.stores(`"30"`, 30*time.Nanosecond) {
+		return true
+	}
+	if !allows("integer") && !allows("number") {
+		return false
 	}
 
-	isStored, _ := p.storesNanoseconds(`"30"`)
-	return isStored && (hasNoType || slices.Contains(samples, `""`))
+	if isDuration { // A method can also drop or raise the sample, so it must show that it converts it.
+		return !slices.ContainsFunc(largerUnits, func(unit time.Duration) bool { return p.stores(`30`, 30*unit) })
+	}
+	return p.stores(`30`, 30*time.Nanosecond) || p.isNamedDuration()
 }
 
-func (p place) storesNanoseconds(thirty string) (bool, error) {
-	decoded, err := unmarshal(p.args, p.sample(thirty), exact)
-	return containsDuration(reflect.ValueOf(decoded), 30, map[uintptr]bool{}), err
+var largerUnits = []time.Duration{time.Microsecond, time.Millisecond, time.Second, time.Minute, time.Hour, 24 * time.Hour}
+
+// isNamedDuration reports whether a type such as "type Timeout time.Duration" reads 30 like the text of 30ns.
+func (p place) isNamedDuration() bool {
+	thirty := p.decode(`30`)
+	return reflect.DeepEqual(thirty, p.decode(`"0.03us"`)) && !reflect.DeepEqual(thirty, p.decode(`31`))
+}
+
+func (p place) stores(value string, d time.Duration) bool {
+	return containsDuration(reflect.ValueOf(p.decode(value)), d, map[uintptr]bool{})
+}
+
+// decode ignores an error, because a method can reject arguments that have only this value.
+func (p place) decode(value string) any {
+	decoded, _ := unmarshal(p.args, p.sample(value), exact)
+	return decoded
 }
 
 // containsDuration reports whether d is a part of v. It follows each pointer once, because a value can have a cycle.

@@ -40,21 +40,6 @@ func (p place) checkFields(s *jsonschema.Schema) error {
 	return p.element().checkFields(s.Items)
 }
 
-var sampleByType = map[string]string{"boolean": "false", "integer": "0", "number": "0", "string": `""`, "array": "[]", "object": "{}"}
-
-// samplesOf returns a value for each type of s. Without a type, null at least tests the property's name.
-func samplesOf(s *jsonschema.Schema) (samples []string) {
-	for _, name := range append([]string{s.Type}, s.Types...) {
-		if sample, ok := sampleByType[name]; ok {
-			samples = append(samples, sample)
-		}
-	}
-	if samples == nil && s.Not == nil { // The schema false forbids a name, so that needs no field.
-		return []string{"null"}
-	}
-	return samples
-}
-
 // preciseErrors does not suit real calls, because it also rejects structs that encoding/json accepts.
 var preciseErrors = jsonv2.JoinOptions(exact, json.ReportErrorsWithLegacySemantics(false))
 

@@ -11,9 +11,9 @@ import (
 	"github.com/google/jsonschema-go/jsonschema"
 )
 
-// ownSchema returns nil unless t decodes itself from other JSON than its Go structure, as uuid.UUID and big.Int do.
-// A method declares no schema, so ownSchema tries it with samples.
-func ownSchema(t reflect.Type) *jsonschema.Schema {
+// guess returns nil unless t decodes itself from other JSON than its Go structure, as uuid.UUID and big.Int do.
+// A method declares no schema, so guess tries it with samples.
+func (own ownSchemas) guess(t reflect.Type) *jsonschema.Schema {
 	readsText := reflect.PointerTo(t).Implements(reflect.TypeFor[encoding.TextUnmarshaler]())
 	readsJSON := reflect.PointerTo(t).Implements(reflect.TypeFor[json.Unmarshaler]())
 	var zero jsontext.Kind
@@ -22,24 +22,59 @@ func ownSchema(t reflect.Type) *jsonschema.Schema {
 	}
 
 	isStruct := t.Kind() == reflect.Struct
-	isNullable := isStruct && zero == 'n'
 	switch {
 	case isStruct && zero == '0':
 		return schemaOfTypes("number")
 	case zero == '"', readsText:
 		return schemaOfTypes("string")
-	case !readsJSON, !isNullable && mayReadItsStructure(t):
+	case !readsJSON:
 		return nil
 	}
 
-	types := acceptedTypes(t)
-	switch {
-	case types == nil:
+	structure, _ := own.schemaOf(t) // nil if no schema can describe it
+	if object := own.optionalObject(t, structure); object != nil {
+		return object
+	}
+	types := acceptedTypes(t, structure)
+	if types == nil || readsItsStructure(t, structure) {
 		return nil
+	}
+
+	isOptional := isStruct && zero == 'n'
+	switch {
+	case !isOptional && mayValidateItsStructure(t, structure):
+		return withTypes(structure, types)
 	case zero == 'n':
 		return schemaOfTypes(append([]string{"null"}, types...)...)
 	}
 	return schemaOfTypes(types...)
+}
+
+// optionalObject returns the schema of the object in a struct such as Optional[Address], or nil. Such
+// a struct also accepts its own structure, but drops all of it.
+func (own ownSchemas) optionalObject(t reflect.Type, structure *jsonschema.Schema) *jsonschema.Schema {
+	if t.Kind() != reflect.Struct || structure == nil {
+		return nil
+	}
+	isFlag := func(field reflect.StructField) bool { return field.Type.Kind() == reflect.Bool }
+	values := slices.DeleteFunc(slices.Collect(t.Fields()), isFlag)
+	if len(values) != 1 || values[0].Anonymous {
+		return nil
+	}
+	object, err := own.schemaOf(reflect.PointerTo(values[0].Type))
+	if err != nil || (len(object.Properties) == 0 && !isMap(object)) {
+		return nil
+	}
+
+	isRead := func(s *jsonschema.Schema) bool {
+		decoded, _ := unmarshal(t, filledSample(s), exact)
+		empty, _ := unmarshal(t, "{}", exact)
+		return !reflect.DeepEqual(decoded, empty)
+	}
+	if isRead(object) && !isRead(structure) {
+		return object
+	}
+	return nil
 }
 
 func accepts(t reflect.Type, data string) bool {
@@ -57,24 +92,24 @@ func kindOfZero(t reflect.Type) jsontext.Kind {
 	return jsontext.Value(data).Kind()
 }
 
-// mayReadItsStructure reports whether the JSON of t's Go structure can keep its meaning. A method that
-// validates its value can reject the plainest sample, so only a mismatch of types shows that it cannot.
-func mayReadItsStructure(t reflect.Type) bool {
-	if isInteger(t) {
-		return mayReadItsInteger(t)
+// readsItsStructure reports whether a sample of t's Go structure keeps its meaning.
+func readsItsStructure(t reflect.Type, structure *jsonschema.Schema) bool {
+	switch {
+	case isInteger(t):
+		return readsItsInteger(t)
+	case emptySample(t) == "":
+		return true
 	}
-
-	switch t.Kind() {
-	case reflect.Struct, reflect.Map:
-		return accepts(t, "{}") || (wantedKind(t, "{}") == reflect.Invalid && !hasNoProperties(t))
-	case reflect.Slice, reflect.Array:
-		return wantedKind(t, "[]") == reflect.Invalid
-	}
-	return true
+	return accepts(t, emptySample(t)) || (structure != nil && accepts(t, filledSample(structure)))
 }
 
-// mayReadItsInteger reports whether t reads 1 as 1, or else decodes into an integer before it rejects 1.
-func mayReadItsInteger(t reflect.Type) bool {
+// mayValidateItsStructure reports whether t can have rejected the samples of its structure only for their values.
+func mayValidateItsStructure(t reflect.Type, structure *jsonschema.Schema) bool {
+	return hasParts(structure) && wantedKind(t, emptySample(t)) == reflect.Invalid
+}
+
+// readsItsInteger reports whether t reads 1 as 1, or else decodes into an integer before it rejects 1.
+func readsItsInteger(t reflect.Type) bool {
 	one, err := unmarshal(t, "1", exact)
 	if err != nil {
 		wanted := wantedKind(t, `"a"`)
@@ -95,7 +130,7 @@ func wantedKind(t reflect.Type, sample string) reflect.Kind {
 func isInteger(t reflect.Type) bool { return reflect.Zero(t).CanInt() || reflect.Zero(t).CanUint() }
 
 // acceptedTypes returns the JSON types that t can read instead of its structure, or nil if nothing shows any.
-func acceptedTypes(t reflect.Type) (types []string) {
+func acceptedTypes(t reflect.Type, structure *jsonschema.Schema) (types []string) {
 	for _, sample := range [][2]string{{"boolean", "true"}, {"number", "1"}, {"string", `"a"`}, {"array", "[]"}} {
 		if accepts(t, sample[1]) {
 			types = append(types, sample[0])
@@ -105,9 +140,9 @@ func acceptedTypes(t reflect.Type) (types []string) {
 	switch {
 	case types != nil:
 		return types
-	case wantsString(t), accepts(t, `"2006-01-02T15:04:05Z"`): // an enum, or a time
+	case wantsString(t), accepts(t, format(timeSample)): // an enum, or a time
 		return []string{"string"}
-	case isInteger(t), hasNoProperties(t): // Only the type itself can reject the wrong one.
+	case isInteger(t), t.Kind() == reflect.Struct && !hasParts(structure): // Only the type itself can reject the wrong one.
 		return []string{"number", "string"}
 	}
 	return nil
@@ -123,8 +158,7 @@ func wantsString(t reflect.Type) bool {
 	return true
 }
 
-// hasNoProperties reports whether t is a struct whose schema would allow only an empty object.
-func hasNoProperties(t reflect.Type) bool {
-	isProperty := func(field reflect.StructField) bool { return field.IsExported() && !field.Anonymous }
-	return t.Kind() == reflect.Struct && !slices.ContainsFunc(reflect.VisibleFields(t), isProperty)
+// hasParts reports whether s allows an object or an array that is not empty.
+func hasParts(s *jsonschema.Schema) bool {
+	return s != nil && (len(s.Properties) > 0 || s.Items != nil || isMap(s))
 }
