@@ -11,7 +11,6 @@ export const storageKey = (id, part) => `${userTag}${urlOf(id)}/${part}`;
 
 /** Hides the page and reloads it, because another user can have logged in. */
 export function restart() {
-  if (document.body.hidden) return; // Another reload would cancel a slow one.
   document.body.hidden = true;
   window.onbeforeunload = null;
   location.reload();
@@ -36,7 +35,7 @@ export async function request(url, init) {
     const response = await fetch(url, { headers: tagged, signal: AbortSignal.timeout(10_000), ...init });
     const { status } = response;
     userTag ||= response.headers.get("User-Tag") ?? "";
-    if (status === 412) restart();
+    if (status === 412 && !document.body.hidden) restart(); // A second reload would cancel a slow one.
     if (status === 204 || status >= 500) return { status };
     const body = await response.json();
     if (response.ok) return { status, body };
