@@ -94,19 +94,19 @@ func TestFieldsWithTheirOwnJSONCanRun(t *testing.T) {
 	assert.Regexp(t, `^{3 2 2027 4 {true 5} \S+ 12345678901234567890}$`, call.Result)
 }
 
-// An item reads an object with a valid SKU, or only a SKU.
-type item struct {
+// An Item reads an object with a valid SKU, or else only a SKU.
+type Item struct {
 	SKU      string
 	Quantity int
 }
 
-func (i *item) UnmarshalJSON(data []byte) error {
-	if json.Unmarshal(data, &i.SKU) == nil {
-		return nil
+func (i *Item) UnmarshalJSON(data []byte) error {
+	type plain Item
+	if json.Unmarshal(data, (*plain)(i)) != nil || i.SKU == "" {
+		return json.Unmarshal(data, &i.SKU)
 	}
-	type plain item
-	if err := json.Unmarshal(data, (*plain)(i)); err != nil || !strings.HasPrefix(i.SKU, "A") {
-		return errors.New("an item needs a SKU")
+	if !strings.HasPrefix(i.SKU, "A") {
+		return errors.New("unknown SKU")
 	}
 	return nil
 }
@@ -171,7 +171,7 @@ func (n nullable[T]) MarshalJSON() ([]byte, error) {
 
 func TestTypeKeepsItsStructureUnlessItCannotReadThat(t *testing.T) {
 	type args struct {
-		Item  item
+		Item  Item
 		To    recipients
 		Tags  tags
 		Price price
@@ -180,8 +180,10 @@ func TestTypeKeepsItsStructureUnlessItCannotReadThat(t *testing.T) {
 	call, _ := callWith[args](t, "", `{"Item":{"SKU":"A","Quantity":3},"To":["a","b"],"Tags":"c,d","Price":12.5,"Due":"2027-01-10T12:00:00Z"}`)
 	assert.Equal(t, "{{A 3} [a b] [c d] {1250} {true 2027-01-10 12:00:00 +0000 UTC}}", call.Result)
 
-	call, _ = callWith[item](t, "", `{"SKU":"A","Quantity":3}`)
+	call, _ = callWith[Item](t, "", `{"SKU":"A","Quantity":3}`)
 	assert.Equal(t, "{A 3}", call.Result)
+	call, _ = callWith[struct{ Item }](t, "", `{"SKU":"A","Quantity":3}`)
+	assert.Equal(t, "{{A 3}}", call.Result)
 }
 
 func TestOptionalObjectLosesNoArgument(t *testing.T) {
@@ -209,7 +211,7 @@ func TestDerivedSchemaSuitsTheProviders(t *testing.T) {
 	assert.Equal(t, 3, strings.Count(schema, `"items":{`))
 }
 
-// A pause reads its seconds as a number, or as a text such as "30s".
+// A pause reads up to 20 seconds as a number, or as a text such as "5s".
 type pause struct {
 	For time.Duration `json:"for"`
 }
@@ -220,6 +222,7 @@ func (p *pause) UnmarshalJSON(data []byte) (err error) {
 		return err
 	}
 	p.For, err = time.ParseDuration(strings.Trim(string(raw.For), `"s`) + "s")
+	p.For = min(p.For, 20*time.Second)
 	return err
 }
 
@@ -250,15 +253,33 @@ func (t *timeout) UnmarshalJSON(data []byte) error {
 	return err
 }
 
+// A report has two defaults that equal the number with which New tests a unit.
+type report[T any] struct {
+	Days    int
+	Delay   T
+	timeout time.Duration
+}
+
+func (r *report[T]) UnmarshalJSON(data []byte) error {
+	*r = report[T]{Days: 30, timeout: 30 * time.Second}
+	type plain report[T]
+	return json.Unmarshal(data, (*plain)(r))
+}
+
 func TestOwnDurationNeedsAUnitOnlyIfItReadsNanoseconds(t *testing.T) {
-	call, _ := callWith[pause](t, "", `{"for":30}`)
-	assert.Equal(t, "{30s}", call.Result)
-	call, _ = callWith[pause](t, `{"type":"object","properties":{"for":{"type":"string"}}}`, `{"for":"30s"}`)
-	assert.Equal(t, "{30s}", call.Result)
+	call, _ := callWith[pause](t, "", `{"for":5}`)
+	assert.Equal(t, "{5s}", call.Result)
+	call, _ = callWith[pause](t, `{"type":"object","properties":{"for":{"type":"string"}}}`, `{"for":"5s"}`)
+	assert.Equal(t, "{5s}", call.Result)
 
 	assert.ErrorContains(t, newWith[field[nullable[time.Duration]]](""), "/v is a time.Duration")
 	assert.ErrorContains(t, newWith[field[map[string]nullable[[]time.Duration]]](""), "/v is a time.Duration")
 	assert.ErrorContains(t, newWith[retry](""), "/Delay is a time.Duration")
 	assert.ErrorContains(t, newWith[field[timeout]](""), "/v is a time.Duration")
 	assert.NoError(t, newWith[field[timeout]](`{"type":"string"}`))
+}
+
+func TestDefaultsDoNotChangeWhatNeedsAUnit(t *testing.T) {
+	assert.NoError(t, newWith[report[int]](""))
+	assert.ErrorContains(t, newWith[report[time.Duration]](""), "/Delay is a time.Duration")
 }

@@ -40,7 +40,8 @@ func SchemaOf(args reflect.Type) (json.RawMessage, error) {
 		return nil, err
 	}
 	if args.Kind() == reflect.Struct && slices.Contains(schema.Types, "object") { // A provider sends no other type.
-		schema.Type, schema.Types = "object", nil
+		schema.Type = "object"
+		schema.Types = nil
 	}
 	return json.Marshal(schema)
 }
@@ -74,6 +75,9 @@ func (own ownSchemas) add(t reflect.Type) {
 	case reflect.Struct:
 		for field := range t.Fields() {
 			own.add(field.Type)
+			if field.Anonymous && hasParts(own[field.Type]) {
+				own[field.Type] = nil // jsonschema rejects a widened structure for an embedded type.
+			}
 		}
 	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
 		own.add(t.Elem())

@@ -52,17 +52,26 @@ func (p place) readsNanoseconds(s *jsonschema.Schema, isDuration bool) bool {
 	}
 
 	if isDuration { // A method can also drop or raise the sample, so it must show that it converts it.
-		return !slices.ContainsFunc(largerUnits, func(unit time.Duration) bool { return p.stores(`30`, 30*unit) })
+		return !p.converts(3) && !p.converts(30)
 	}
 	return p.stores(`30`, 30*time.Nanosecond) || p.isNamedDuration()
 }
 
 var largerUnits = []time.Duration{time.Microsecond, time.Millisecond, time.Second, time.Minute, time.Hour, 24 * time.Hour}
 
+// converts reports whether a method stores n in a larger unit. A default of that length would also appear for n+1.
+func (p place) converts(n int) bool {
+	return slices.ContainsFunc(largerUnits, func(unit time.Duration) bool {
+		d := time.Duration(n) * unit
+		return p.stores(format(n), d) && !p.stores(format(n+1), d)
+	})
+}
+
 // isNamedDuration reports whether a type such as "type Timeout time.Duration" reads 30 like the text of 30ns.
+// It also tries 31, because a field with the default 30 keeps that value if it rejects the text.
 func (p place) isNamedDuration() bool {
-	thirty := p.decode(`30`)
-	return reflect.DeepEqual(thirty, p.decode(`"0.03us"`)) && !reflect.DeepEqual(thirty, p.decode(`31`))
+	same := func(a, b string) bool { return reflect.DeepEqual(p.decode(a), p.decode(b)) }
+	return same(`30`, `"0.03us"`) && same(`31`, `"0.031us"`) && !same(`30`, `31`)
 }
 
 func (p place) stores(value string, d time.Duration) bool {

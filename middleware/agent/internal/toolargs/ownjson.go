@@ -105,7 +105,8 @@ func readsItsStructure(t reflect.Type, structure *jsonschema.Schema) bool {
 
 // mayValidateItsStructure reports whether t can have rejected the samples of its structure only for their values.
 func mayValidateItsStructure(t reflect.Type, structure *jsonschema.Schema) bool {
-	return hasParts(structure) && wantedKind(t, emptySample(t)) == reflect.Invalid
+	hasRightType := func(sample string) bool { return wantedKind(t, sample) == reflect.Invalid }
+	return hasParts(structure) && (hasRightType(emptySample(t)) || hasRightType(filledSample(structure)))
 }
 
 // readsItsInteger reports whether t reads 1 as 1, or else decodes into an integer before it rejects 1.
