@@ -45,8 +45,10 @@ func (d *chatDraft) add(chunk gjson.Result) string {
 	choice := chunk.Get("choices.0")
 	delta := choice.Get("delta")
 
+	// The usage comes first, so that a part of a call in the same chunk resets usageAfterCall.
 	d.addUsage(chunk.Get("usage"))
 	d.addUsage(choice.Get("usage")) // Kimi's
+
 	continuesCalls := false
 	for _, part := range delta.Get("tool_calls").Array() {
 		if d.addCallPart(part) {

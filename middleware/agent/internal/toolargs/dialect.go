@@ -21,25 +21,38 @@ func dropForeignPatterns(root *jsonschema.Schema) (dropped []string) {
 	}
 
 	for s := range subschemas(root) {
-		if isForeign(s.Pattern) {
-			s.Pattern = ""
-		}
-		if slices.ContainsFunc(slices.Collect(maps.Keys(s.PatternProperties)), isForeign) {
-			s.PatternProperties, s.AdditionalProperties = nil, nil
-		}
-		s.UnevaluatedProperties, s.UnevaluatedItems = nil, nil
-		if foreignPatterns(s.Not) != nil {
-			s.Not = nil
-		}
-		if foreignPatterns(s.If) != nil {
-			s.If, s.Then, s.Else = nil, nil, nil
-		}
-		if foreignPatterns(&jsonschema.Schema{OneOf: s.OneOf}) != nil {
-			s.AllOf = append(s.AllOf, &jsonschema.Schema{AnyOf: s.OneOf})
-			s.OneOf = nil
-		}
+		dropOwnPatterns(s)
+		dropDependentKeywords(s)
 	}
 	return dropped
+}
+
+// dropOwnPatterns removes the foreign patterns of s, but not those of its children.
+func dropOwnPatterns(s *jsonschema.Schema) {
+	if isForeign(s.Pattern) {
+		s.Pattern = ""
+	}
+	if slices.ContainsFunc(slices.Collect(maps.Keys(s.PatternProperties)), isForeign) {
+		s.PatternProperties = nil
+		s.AdditionalProperties = nil // It would apply to the names that the patterns have matched.
+	}
+}
+
+// dropDependentKeywords removes the keywords that can reject more if a child of s loses a pattern.
+func dropDependentKeywords(s *jsonschema.Schema) {
+	s.UnevaluatedProperties = nil
+	s.UnevaluatedItems = nil
+
+	if foreignPatterns(s.Not) != nil {
+		s.Not = nil
+	}
+	if foreignPatterns(s.If) != nil {
+		s.If, s.Then, s.Else = nil, nil, nil
+	}
+	if foreignPatterns(&jsonschema.Schema{OneOf: s.OneOf}) != nil {
+		s.AllOf = append(s.AllOf, &jsonschema.Schema{AnyOf: s.OneOf})
+		s.OneOf = nil
+	}
 }
 
 func foreignPatterns(root *jsonschema.Schema) (found []string) {

@@ -52,7 +52,7 @@ func (p place) readsNanoseconds(s *jsonschema.Schema, isDuration bool) bool {
 	}
 
 	if isDuration { // A method can also drop or raise the sample, so it must show that it converts it.
-		return !p.converts(3) && !p.converts(30)
+		return !p.converts(3) && !p.converts(30) // One of the two can be outside the method's range.
 	}
 	return p.stores(`30`, 30*time.Nanosecond) || p.isNamedDuration()
 }
@@ -104,5 +104,6 @@ func containsDuration(v reflect.Value, d time.Duration, seen map[uintptr]bool) b
 			parts = append(parts, element)
 		}
 	}
+
 	return slices.ContainsFunc(parts, func(part reflect.Value) bool { return containsDuration(part, d, seen) })
 }
